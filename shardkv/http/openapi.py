@@ -20,7 +20,16 @@ from shardkv.http.problems import MEDIA_TYPE, TITLES
 from shardkv.http.replies import Headers, Reply
 from shardkv.http.requests import JSON, OCTETS, RequestContext, parse_query
 from shardkv.http.route import Route
-from shardkv.http.schemas import COMPONENTS, Spec, schema
+from shardkv.http.schemas import (
+    BOOLEAN,
+    COMPONENTS,
+    STRING,
+    Spec,
+    array_of,
+    closed_object,
+    schema,
+    text_fields,
+)
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -78,36 +87,32 @@ def problems(*statuses: int) -> Spec:
     }
 
 
-def _object(properties: Mapping[str, Spec]) -> Spec:
-    """Return the schema of an object that has exactly these properties."""
-    return {
-        "type": "object",
-        "required": [*properties],
-        "properties": dict(properties),
-        "additionalProperties": False,
-    }
+def in_query(name: str, description: str, value: Spec = STRING, **more: Any) -> Spec:
+    """Return the specification of a query parameter."""
+    return {"in": "query", "name": name, "description": description, "schema": value, **more}
 
 
-def parameter(place: str, name: str, description: str, value: Spec, **more: Any) -> Spec:
-    return {"in": place, "name": name, "description": description, "schema": value, **more}
+def in_header(name: str, description: str, value: Spec = STRING, **more: Any) -> Spec:
+    """Return the specification of a request header."""
+    return {**in_query(name, description, value, **more), "in": "header"}
 
 
-KEY: Final = parameter(
-    "path",
-    "key",
-    f"The key: the rest of the raw path, percent-decoded once. It is 1 to {KEY_BYTES_MAX} "
-    "bytes long and may contain `/`.",
-    {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-    required=True,
+_NON_EMPTY: Final[Spec] = {**STRING, "minLength": 1}
+_QUERY_KEY: Final = in_query(
+    "key", "The key.", {**_NON_EMPTY, "maxLength": KEY_BYTES_MAX}, required=True
 )
-TIMEOUT: Final = parameter(
-    "query",
+KEY: Final[Spec] = {
+    **_QUERY_KEY,
+    "in": "path",
+    "description": "The key: the rest of the raw path, percent-decoded once. It is 1 to "
+    f"{KEY_BYTES_MAX} bytes long and may contain `/`.",
+}
+TIMEOUT: Final = in_query(
     "timeout",
     "Request timeout in seconds (default: 10).",
     {"type": "number", "minimum": TIMEOUT_SECONDS_MIN, "maximum": TIMEOUT_SECONDS_MAX},
 )
-CONSISTENCY: Final = parameter(
-    "query",
+CONSISTENCY: Final = in_query(
     "consistency",
     "Read consistency. `linearizable` returns every write acknowledged before the read. "
     "`spread` gives the same guarantee from any replica. `stale` reads the local state of any "
@@ -115,57 +120,45 @@ CONSISTENCY: Final = parameter(
     "`hinted_handoff_prefixes` it returns this node's data regardless of age.",
     {"type": "string", "enum": [*(one.value for one in Consistency), *REPLICAS]},
 )
-KEEPING: Final = parameter(
-    "query",
+WRITE_CONSISTENCY: Final = in_query(
     "consistency",
     "With `one`, the node accepts the write without a quorum if necessary (hinted handoff) "
     "and returns 202. The key must be under `hinted_handoff_prefixes`, and no header may "
     "request a stronger guarantee.",
     {"type": "string", "enum": ["linearizable", *REPLICAS]},
 )
-MAX_AGE: Final = parameter(
-    "query",
+MAX_AGE: Final = in_query(
     "max_age",
     "Maximum age of a stale read in seconds (default: 10).",
     {"type": "number", "minimum": 0, "maximum": STALE_SECONDS_MAX},
 )
-SESSION: Final = parameter(
-    "header",
+SESSION: Final = in_header(
     "Shardkv-Session",
     "`new`, or the session token from an earlier response. Reads return data at least as "
     "recent as the session has already seen.",
-    {"type": "string"},
 )
-IF_MATCH: Final = parameter(
-    "header",
+IF_MATCH: Final = in_header(
     "If-Match",
     'Require the key to have this version (such as `"3"`), one of a list of versions, or '
     "any version (`*`). Otherwise the response is 412.",
-    {"type": "string"},
 )
-IF_NONE_MATCH: Final = parameter(
-    "header",
+IF_NONE_MATCH: Final = in_header(
     "If-None-Match",
     "Write only if the key does not exist (`*`) or has none of the listed versions.",
-    {"type": "string"},
 )
-KNOWN: Final = parameter(
-    "header",
+KNOWN: Final = in_header(
     "If-None-Match",
     "Versions that the client already has. The response is 304 if one of them is current.",
-    {"type": "string"},
 )
 
-IDEMPOTENCY_KEY: Final = parameter(
-    "header",
+IDEMPOTENCY_KEY: Final = in_header(
     "Idempotency-Key",
     "A unique key for this request. A retry with the same key within 24 hours, through any "
     "node, is not applied again.",
     {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]([ -~]{0,253}[!-~])?$"},
 )
 
-TTL: Final = parameter(
-    "header",
+TTL: Final = in_header(
     "Shardkv-Ttl",
     "TTL of the key in seconds, or `keep` to retain its current expiry time. Without this "
     "header, the key does not expire.",
@@ -176,28 +169,24 @@ TTL: Final = parameter(
         ]
     },
 )
-WITH_TTL: Final = parameter(
-    "query",
+WITH_TTL: Final = in_query(
     "ttl",
     "If `true`, also return the remaining TTL in seconds, in the `ttl` field and the "
     "`Shardkv-Ttl` header.",
-    {"type": "boolean"},
+    BOOLEAN,
 )
 
-ETAG: Final[Spec] = {"ETag": {"description": "The key's version.", "schema": {"type": "string"}}}
+ETAG: Final[Spec] = {"ETag": {"description": "The key's version.", "schema": STRING}}
 _BYTES: Final[Spec] = {"schema": {"type": "string", "format": "binary"}}
 
 
-def value_body() -> Spec:
-    return {
-        "required": True,
-        "content": {
-            JSON: {"schema": schema("PutRequest")},
-            OCTETS: {
-                "schema": {"type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX}
-            },
-        },
-    }
+_VALUE_BODY: Final[Spec] = {
+    "required": True,
+    "content": {
+        JSON: {"schema": schema("PutRequest")},
+        OCTETS: {"schema": {"type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX}},
+    },
+}
 
 
 def done(name: str, description: str, *, raw: str = "204") -> Spec:
@@ -224,25 +213,25 @@ def text_response(description: str) -> Spec:
         "200": {
             "description": description,
             "headers": ETAG,
-            "content": {TEXT: {"schema": {"type": "string"}}},
+            "content": {TEXT: {"schema": STRING}},
         }
     }
 
 
-def json_response(name: str, description: str, status: int = 200) -> Spec:
-    return {
-        str(status): {
-            "description": description,
-            "content": {JSON: {"schema": schema(name)}},
-        }
-    }
+def json_response(body: str | Spec, description: str, status: int = 200) -> Spec:
+    """Return a JSON response, given its schema or the name of a schema in `COMPONENTS`."""
+    content = {JSON: {"schema": schema(body) if isinstance(body, str) else body}}
+    return {str(status): {"description": description, "content": content}}
+
+
+def json_body(name: str, example: Spec) -> Spec:
+    return {"required": True, "content": {JSON: {"schema": schema(name), "example": example}}}
 
 
 _READ: Final = (404, 406, 414, 429, 503)
 _WRITE: Final = (406, 408, 412, 413, 414, 415, 429, 503, 504, 507)
 
-WAIT: Final = parameter(
-    "query",
+WAIT: Final = in_query(
     "wait",
     "Seconds to wait for a version that `If-None-Match` does not list (long polling); 304 on "
     'timeout. With the tag `"0"`, wait until the key exists; 404 on timeout.',
@@ -277,17 +266,34 @@ _HINTED: Final = json_response(
     202,
 )
 PUT_KEY: Final[Spec] = {
-    "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY, TTL],
-    "requestBody": value_body(),
+    "parameters": [
+        KEY,
+        WRITE_CONSISTENCY,
+        TIMEOUT,
+        SESSION,
+        IF_MATCH,
+        IF_NONE_MATCH,
+        IDEMPOTENCY_KEY,
+        TTL,
+    ],
+    "requestBody": _VALUE_BODY,
     "responses": {**with_links(done("PutAnswer", "Written.")), **_HINTED, **problems(*_WRITE, 409)},
 }
 APPEND_KEY: Final[Spec] = {
     "parameters": [KEY, TIMEOUT, SESSION, IDEMPOTENCY_KEY, TTL],
-    "requestBody": value_body(),
+    "requestBody": _VALUE_BODY,
     "responses": {**with_links(done("KeyAnswer", "Appended.")), **problems(*_WRITE, 409)},
 }
 DELETE_KEY: Final[Spec] = {
-    "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY],
+    "parameters": [
+        KEY,
+        WRITE_CONSISTENCY,
+        TIMEOUT,
+        SESSION,
+        IF_MATCH,
+        IF_NONE_MATCH,
+        IDEMPOTENCY_KEY,
+    ],
     "responses": {
         **done("KeyAnswer", "The key was deleted or did not exist."),
         **_HINTED,
@@ -296,21 +302,16 @@ DELETE_KEY: Final[Spec] = {
 }
 BATCH: Final[Spec] = {
     "parameters": [TIMEOUT, SESSION, IDEMPOTENCY_KEY],
-    "requestBody": {
-        "required": True,
-        "content": {
-            JSON: {
-                "schema": schema("BatchRequest"),
-                "example": {
-                    "operations": [
-                        {"op": "put", "key": "{user:7}name", "value": "Ada", "if_version": 0},
-                        {"op": "append", "key": "{user:7}log", "value": "named;"},
-                        {"op": "delete", "key": "{user:7}draft"},
-                    ]
-                },
-            }
+    "requestBody": json_body(
+        "BatchRequest",
+        {
+            "operations": [
+                {"op": "put", "key": "{user:7}name", "value": "Ada", "if_version": 0},
+                {"op": "append", "key": "{user:7}log", "value": "named;"},
+                {"op": "delete", "key": "{user:7}draft"},
+            ]
         },
-    },
+    ),
     "responses": {
         **json_response(
             "BatchAnswer",
@@ -320,10 +321,6 @@ BATCH: Final[Spec] = {
         **problems(406, 408, 409, 412, 413, 415, 429, 503, 504, 507),
     },
 }
-
-
-def json_body(name: str, example: Spec) -> Spec:
-    return {"required": True, "content": {JSON: {"schema": schema(name), "example": example}}}
 
 
 TXN: Final[Spec] = {
@@ -387,17 +384,11 @@ SNAPSHOT: Final[Spec] = {
 }
 DELETE_RANGE: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "Delete the keys with this prefix.", {"type": "string"}),
-        parameter(
-            "query", "start", "Instead of a prefix, the first key to delete.", {"type": "string"}
-        ),
-        parameter(
-            "query", "end", "Instead of a prefix, the first key to keep.", {"type": "string"}
-        ),
-        parameter(
-            "query", "all_keys", "Required if every key would be deleted.", {"type": "boolean"}
-        ),
-        parameter("query", "dry_run", "Only count the keys.", {"type": "boolean"}),
+        in_query("prefix", "Delete the keys with this prefix."),
+        in_query("start", "Instead of a prefix, the first key to delete."),
+        in_query("end", "Instead of a prefix, the first key to keep."),
+        in_query("all_keys", "Required if every key would be deleted.", BOOLEAN),
+        in_query("dry_run", "Only count the keys.", BOOLEAN),
         {**TIMEOUT, "description": "Timeout for each step in seconds (default: 10)."},
     ],
     "responses": {
@@ -407,7 +398,7 @@ DELETE_RANGE: Final[Spec] = {
             "The delete stops if the client disconnects.",
             "content": {
                 JSON: {"schema": schema("DeleteAnswer")},
-                "application/x-ndjson": {"schema": {"type": "string"}},
+                "application/x-ndjson": {"schema": STRING},
             },
         },
         **problems(406, 408, 413, 504),
@@ -421,7 +412,6 @@ DELETE_MANY: Final[Spec] = {
         **problems(406, 408, 413, 414, 415, 504),
     },
 }
-_QUERY_KEY: Final = {**KEY, "in": "query", "description": "The key."}
 LEGACY_GET: Final[Spec] = {
     "parameters": [_QUERY_KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN],
     "responses": {
@@ -433,7 +423,7 @@ LEGACY_GET: Final[Spec] = {
 LEGACY_SET: Final[Spec] = {
     "parameters": [
         _QUERY_KEY,
-        parameter("query", "value", "The value.", {"type": "string"}, required=True),
+        in_query("value", "The value.", required=True),
         TIMEOUT,
         SESSION,
         TTL,
@@ -446,20 +436,21 @@ LEGACY_SET: Final[Spec] = {
 
 _WHOLE: Final[Spec] = {"type": "integer", "minimum": 0}
 _GID: Final[Spec] = {"type": "integer", "minimum": 1, "maximum": 2**31 - 1}
-_NAMES: Final[Spec] = {"type": "array", "items": {"type": "string"}, "minItems": 1, "maxItems": 9}
+_NAMES: Final[Spec] = array_of(STRING, minItems=1, maxItems=9)
 _EXPECT: Final[Spec] = {
     **_WHOLE,
     "description": "The expected configuration number. If the cluster has a newer configuration, "
     "the action has no effect.",
 }
 
+_LIST_PREFIX: Final = in_query("prefix", "List only keys with this prefix.")
 _BOUNDS: Final = (
-    parameter("query", "start", "Inclusive lower bound of the keys.", {"type": "string"}),
-    parameter("query", "end", "Exclusive upper bound of the keys.", {"type": "string"}),
+    in_query("start", "Inclusive lower bound of the keys."),
+    in_query("end", "Exclusive upper bound of the keys."),
 )
 COUNT: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "Count only keys with this prefix.", {"type": "string"}),
+        in_query("prefix", "Count only keys with this prefix."),
         *_BOUNDS,
         CONSISTENCY,
         MAX_AGE,
@@ -469,30 +460,23 @@ COUNT: Final[Spec] = {
 }
 LIST: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
+        _LIST_PREFIX,
         *_BOUNDS,
-        parameter("query", "reverse", "Whether to list in descending order.", {"type": "boolean"}),
-        parameter(
-            "query",
+        in_query("reverse", "Whether to list in descending order.", BOOLEAN),
+        in_query(
             "delimiter",
             "List one level: keys that contain this text after the prefix are replaced by their "
             "common prefixes.",
-            {"type": "string", "minLength": 1},
+            _NON_EMPTY,
         ),
-        parameter("query", "after", "Start after this key.", {"type": "string", "minLength": 1}),
-        parameter(
-            "query",
+        in_query("after", "Start after this key.", _NON_EMPTY),
+        in_query(
             "limit",
             "Maximum number of keys. A page holds at most 1,000.",
             {"type": "integer", "minimum": 1, "maximum": INTEGER_MAX},
         ),
-        parameter(
-            "query",
-            "token",
-            "Pagination token from the previous page.",
-            {"type": "string", "minLength": 1},
-        ),
-        parameter("query", "values", "Whether to include values.", {"type": "boolean"}),
+        in_query("token", "Pagination token from the previous page.", _NON_EMPTY),
+        in_query("values", "Whether to include values.", BOOLEAN),
         CONSISTENCY,
         MAX_AGE,
         TIMEOUT,
@@ -504,7 +488,7 @@ LIST: Final[Spec] = {
             "listing failed.",
             "content": {
                 JSON: {"schema": schema("Keys")},
-                "application/x-ndjson": {"schema": {"type": "string"}},
+                "application/x-ndjson": {"schema": STRING},
             },
         },
         **problems(406, 429, 503),
@@ -512,7 +496,7 @@ LIST: Final[Spec] = {
 }
 LIST_COPIES: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
+        _LIST_PREFIX,
         TIMEOUT,
     ],
     "responses": {
@@ -529,12 +513,10 @@ GET_COPIES: Final[Spec] = {
         **problems(406, 409, 414, 429, 503),
     },
 }
-_SEEN: Final = parameter(
-    "query",
+_SEEN: Final = in_query(
     "seen",
     "The `seen` token from `GET /copies/{key}`. The response is 412 if the key or its "
     "siblings have changed since then.",
-    {"type": "string"},
     required=True,
 )
 DELETE_COPIES: Final[Spec] = {
@@ -544,22 +526,12 @@ DELETE_COPIES: Final[Spec] = {
         **problems(*_WRITE, 409),
     },
 }
-PUT_COPIES: Final[Spec] = {**DELETE_COPIES, "requestBody": value_body()}
+PUT_COPIES: Final[Spec] = {**DELETE_COPIES, "requestBody": _VALUE_BODY}
 WATCH: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "Watch the keys with this prefix.", {"type": "string"}),
-        parameter(
-            "query",
-            "key",
-            "Watch a single key instead of a prefix.",
-            {"type": "string", "minLength": 1},
-        ),
-        parameter(
-            "query",
-            "existing",
-            "Whether to send all existing keys first.",
-            {"type": "boolean"},
-        ),
+        in_query("prefix", "Watch the keys with this prefix."),
+        in_query("key", "Watch a single key instead of a prefix.", _NON_EMPTY),
+        in_query("existing", "Whether to send all existing keys first.", BOOLEAN),
         {**TIMEOUT, "description": "Timeout for starting the watch, in seconds (default: 10)."},
     ],
     "responses": {
@@ -568,7 +540,7 @@ WATCH: Final[Spec] = {
             "key's latest state, in the format of a list with values; version 0 means that "
             "the key was deleted. `ready` means that the watch has started and any existing "
             "keys have been sent.",
-            "content": {"text/event-stream": {"schema": {"type": "string"}}},
+            "content": {"text/event-stream": {"schema": STRING}},
         },
         **problems(414, 429, 503),
     },
@@ -601,8 +573,7 @@ HISTORY: Final[Spec] = {
 }
 EVENTS: Final[Spec] = {
     "parameters": [
-        parameter(
-            "header",
+        in_header(
             "Last-Event-ID",
             "Number of the last `log` event that the client received. Browsers send it "
             "automatically.",
@@ -614,7 +585,7 @@ EVENTS: Final[Spec] = {
             "description": "Server-sent events until the client disconnects. `cluster` carries a "
             "Cluster document every second. `log` carries an Event document for each event, "
             "starting with the recent history.",
-            "content": {"text/event-stream": {"schema": {"type": "string"}}},
+            "content": {"text/event-stream": {"schema": STRING}},
         },
         **problems(429, 503),
     },
@@ -625,8 +596,7 @@ def _action(action: str, properties: Spec, required: Sequence[str]) -> Spec:
     """Return the specification of `/cluster/ACTION`."""
     return {
         "parameters": [
-            parameter(
-                "header",
+            in_header(
                 "Shardkv-Confirm",
                 "The name of the action, such as `move`, to confirm it.",
                 {"type": "string", "const": action},
@@ -676,14 +646,13 @@ JOIN: Final = _action(
 LEAVE: Final = _action(
     "leave",
     {
-        "gids": {"type": "array", "items": _GID, "minItems": 1, "maxItems": 64,
-                 "uniqueItems": True},
+        "gids": array_of(_GID, minItems=1, maxItems=64, uniqueItems=True),
         "expect": _EXPECT,
     },
     ["gids"],
-)  # fmt: skip
+)
 MOVE: Final = _action("move", {"shard": _WHOLE, "gid": _GID, "expect": _EXPECT}, ["shard", "gid"])
-TRANSFER: Final = _action("transfer", {"gid": _WHOLE, "node": {"type": "string"}}, ["gid", "node"])
+TRANSFER: Final = _action("transfer", {"gid": _WHOLE, "node": STRING}, ["gid", "node"])
 COMPACT: Final[Spec] = {
     **_action("compact", {"node": {"type": "string", "description": "Default: all nodes."}}, []),
     "responses": {
@@ -692,29 +661,22 @@ COMPACT: Final[Spec] = {
     },
 }
 
-_CONTENT: Final[Spec] = {OCTETS: {"schema": {"type": "string", "format": "binary"}}}
-_ETAG: Final[Spec] = {
-    "ETag": {"description": "A digest of the content.", "schema": {"type": "string"}}
-}
+_CONTENT: Final[Spec] = {OCTETS: _BYTES}
+_ETAG: Final[Spec] = {"ETag": {"description": "A digest of the content.", "schema": STRING}}
 _STEP: Final[Spec] = {
     **TIMEOUT,
     "description": "Timeout in seconds for each 512 KiB (default: 60).",
 }
-_TEXT: Final[Spec] = {"type": "string"}
-_IF_MATCH: Final = parameter(
-    "header", "If-Match", "Require the file to have one of these ETags, or to exist (`*`).", _TEXT
+_IF_MATCH: Final = in_header(
+    "If-Match", "Require the file to have one of these ETags, or to exist (`*`)."
 )
-_IF_UNMODIFIED: Final = parameter(
-    "header",
+_IF_UNMODIFIED: Final = in_header(
     "If-Unmodified-Since",
     "Require that the file was not modified after this date. Ignored if `If-Match` is present.",
-    _TEXT,
 )
-_IF_NEW: Final = parameter(
-    "header",
+_IF_NEW: Final = in_header(
     "If-None-Match",
     "Write only if the key does not exist (`*`) or the file has none of these ETags.",
-    _TEXT,
 )
 _FILE_FIELDS: Final[Spec] = {
     "size": {"type": "integer", "minimum": 0},
@@ -725,27 +687,19 @@ _FILE_FIELDS: Final[Spec] = {
 GET_FILE: Final[Spec] = {
     "parameters": [
         KEY,
-        parameter(
-            "header", "Range", "A single byte range, such as `bytes=0-99`. Ignored for HEAD.", _TEXT
-        ),
-        parameter(
-            "header",
+        in_header("Range", "A single byte range, such as `bytes=0-99`. Ignored for HEAD."),
+        in_header(
             "If-Range",
             "Return the range only if the file matches this `ETag` or date; otherwise return "
             "the whole file.",
-            _TEXT,
         ),
         _IF_MATCH,
         _IF_UNMODIFIED,
-        parameter(
-            "header", "If-None-Match", "Return 304 if the file has one of these ETags.", _TEXT
-        ),
-        parameter(
-            "header",
+        in_header("If-None-Match", "Return 304 if the file has one of these ETags."),
+        in_header(
             "If-Modified-Since",
             "Return 304 if the file was not modified after this date. Ignored if "
             "`If-None-Match` is present.",
-            _TEXT,
         ),
         _STEP,
     ],
@@ -771,16 +725,7 @@ PUT_FILE: Final[Spec] = {
             "description": "The file was stored. No part of it is visible until the upload "
             "completes.",
             "headers": _ETAG,
-            "content": {
-                JSON: {
-                    "schema": {
-                        "type": "object",
-                        "required": ["size", "etag"],
-                        "properties": _FILE_FIELDS,
-                        "additionalProperties": False,
-                    }
-                }
-            },
+            "content": {JSON: {"schema": closed_object(["size", "etag"], **_FILE_FIELDS)}},
         },
         **problems(408, 409, 412, 414, 415, 429, 503, 504, 507),
     },
@@ -793,41 +738,35 @@ DELETE_FILE: Final[Spec] = {
     },
 }
 _USER: Final[dict[str, Spec]] = {
-    "name": {"type": "string"},
+    "name": STRING,
     "operate": {
         "type": "boolean",
         "description": "Whether the user is an operator, with all permissions.",
     },
-    "read": {"type": "array", "items": {"type": "string"}, "description": "Readable key prefixes."},
-    "write": {
-        "type": "array",
-        "items": {"type": "string"},
-        "description": "Writable key prefixes.",
-    },
+    "read": array_of(STRING, description="Readable key prefixes."),
+    "write": array_of(STRING, description="Writable key prefixes."),
 }
 WHOAMI: Final[Spec] = {
     "responses": {
-        "200": {
-            "description": "The current user; `anybody` for an unauthenticated client.",
-            "content": {JSON: {"schema": _object(_USER)}},
-        },
+        **json_response(
+            closed_object([*_USER], **_USER),
+            "The current user; `anybody` for an unauthenticated client.",
+        ),
         **problems(),
     }
 }
 LOGIN: Final[Spec] = {
     "requestBody": {
         "required": True,
-        "content": {
-            JSON: {"schema": _object({"name": {"type": "string"}, "secret": {"type": "string"}})}
-        },
+        "content": {JSON: {"schema": text_fields("name", "secret")}},
     },
     "responses": {
-        "200": {
-            "description": "Sets a session cookie and returns `page`, which the web UI sends as "
+        **json_response(
+            closed_object([*_USER, "page"], **_USER, page=STRING),
+            "Sets a session cookie and returns `page`, which the web UI sends as "
             "`Shardkv-Page`. Other clients should send `Authorization` with each request "
             "instead.",
-            "content": {JSON: {"schema": _object({**_USER, "page": {"type": "string"}})}},
-        },
+        ),
         **problems(408, 413, 415),
     },
 }
@@ -839,10 +778,9 @@ LOGOUT: Final[Spec] = {
 }
 LIST_FILES: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
-        parameter("query", "after", "Start after this key.", {"type": "string"}),
-        parameter(
-            "query",
+        _LIST_PREFIX,
+        in_query("after", "Start after this key."),
+        in_query(
             "limit",
             "Maximum number of files.",
             {"type": "integer", "minimum": 1, "maximum": PAGE_ROWS_MAX},
@@ -850,41 +788,28 @@ LIST_FILES: Final[Spec] = {
         TIMEOUT,
     ],
     "responses": {
-        "200": {
-            "description": "Files in key order. If the page holds `limit` files, request the "
-            "next page with `after`.",
-            "content": {
-                JSON: {
-                    "schema": {
-                        "type": "object",
-                        "required": ["files"],
-                        "properties": {
-                            "files": {
-                                "type": "array",
-                                "items": {
-                                    "type": "object",
-                                    "required": [*_FILE_FIELDS, "modified"],
-                                    "properties": {
-                                        "key": {"type": "string"},
-                                        "key_base64": {
-                                            "type": "string",
-                                            "description": "Replaces `key` if it is not UTF-8.",
-                                        },
-                                        **_FILE_FIELDS,
-                                        "modified": {
-                                            "type": "number",
-                                            "description": "Seconds since the epoch.",
-                                        },
-                                    },
-                                    "additionalProperties": False,
-                                },
-                            }
+        **json_response(
+            closed_object(
+                ["files"],
+                files=array_of(
+                    closed_object(
+                        [*_FILE_FIELDS, "modified"],
+                        key=STRING,
+                        key_base64={
+                            "type": "string",
+                            "description": "Replaces `key` if it is not UTF-8.",
                         },
-                        "additionalProperties": False,
-                    }
-                }
-            },
-        },
+                        **_FILE_FIELDS,
+                        modified={
+                            "type": "number",
+                            "description": "Seconds since the epoch.",
+                        },
+                    )
+                ),
+            ),
+            "Files in key order. If the page holds `limit` files, request the "
+            "next page with `after`.",
+        ),
         **problems(429, 503),
     },
 }

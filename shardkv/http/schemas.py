@@ -1,6 +1,6 @@
 """JSON schemas of the request and response bodies in the OpenAPI document."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from shardkv.limits import (
@@ -15,10 +15,24 @@ from shardkv.limits import (
 Spec = dict[str, Any]
 
 _SCHEMAS: Final = "#/components/schemas/"
+STRING: Final[Spec] = {"type": "string"}
+INTEGER: Final[Spec] = {"type": "integer"}
+BOOLEAN: Final[Spec] = {"type": "boolean"}
 _BASE64: Final[Spec] = {"type": "string", "contentEncoding": "base64"}
 _KEY: Final[Spec] = {
     "key": {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
     "key_base64": {**_BASE64, "description": "Replaces `key` for binary keys."},
+}
+_BINARY_KEY: Final[Spec] = {
+    "type": "object",
+    "properties": {"key_base64": _BASE64},
+    "required": ["key_base64"],
+    "additionalProperties": False,
+}
+_BINARY_VALUE: Final[Spec] = {**_BASE64, "description": "Replaces `value` for binary values."}
+_WRITTEN_VALUE: Final[Spec] = {
+    "value": {"type": "string", "description": "The value to put or append."},
+    "value_base64": _BINARY_VALUE,
 }
 _NUMBER: Final[Spec] = {"type": "integer", "minimum": -INTEGER_MAX, "maximum": INTEGER_MAX}
 _VERSION: Final[Spec] = {"type": "integer", "minimum": 0, "maximum": INTEGER_MAX}
@@ -40,30 +54,33 @@ def schema(name: str) -> Spec:
     return {"$ref": _SCHEMAS + name}
 
 
-def text_fields(*names: str) -> Spec:
-    """Return the schema of an object that has exactly these string fields."""
+def closed_object(required: Sequence[str], /, **properties: Spec) -> Spec:
+    """Return the schema of an object that may have only these properties."""
     return {
         "type": "object",
-        "required": list(names),
-        "properties": {name: {"type": "string"} for name in names},
+        **({"required": list(required)} if required else {}),
+        "properties": properties,
         "additionalProperties": False,
     }
 
 
-def row_fields(*names: str) -> Spec:
-    """Return the schema of an object with these string fields and the key's version."""
-    fields = text_fields(*names)
-    version = {"type": "integer", "description": "The key's version, as in `ETag`."}
-    return {**fields, "properties": {**fields["properties"], "version": version}}
+def array_of(items: Spec, **more: object) -> Spec:
+    return {"type": "array", "items": items, **more}
 
 
+def text_fields(*names: str, **optional: Spec) -> Spec:
+    """Return the schema of an object that requires these string fields."""
+    return closed_object(names, **dict.fromkeys(names, STRING), **optional)
+
+
+_ROW_VERSION: Final[Spec] = {"type": "integer", "description": "The key's version, as in `ETag`."}
 PROBLEM: Final[Spec] = {
     "type": "object",
     "required": ["type", "title", "status", "detail"],
     "properties": {
         "type": {"type": "string", "description": "Stable, machine-readable identifier."},
-        "title": {"type": "string"},
-        "status": {"type": "integer"},
+        "title": STRING,
+        "status": INTEGER,
         "detail": {
             "type": "string",
             "description": "What failed, the applicable limit, and what to do.",
@@ -85,82 +102,49 @@ PROBLEM: Final[Spec] = {
 COMPONENTS: Final[Mapping[str, Spec]] = {
     "Problem": PROBLEM,
     "PutRequest": text_fields("value"),
-    "Pair": row_fields("key", "value"),
-    "PutAnswer": {
-        **row_fields("key", "value", "message"),
-        "required": ["key", "message"],
-    },
-    "KeyAnswer": row_fields("key", "message"),
+    "Pair": text_fields("key", "value", version=_ROW_VERSION),
+    "PutAnswer": closed_object(
+        ["key", "message"], key=STRING, value=STRING, message=STRING, version=_ROW_VERSION
+    ),
+    "KeyAnswer": text_fields("key", "message", version=_ROW_VERSION),
     "KeptAnswer": text_fields("key", "kept_by", "message"),
-    "KeysWithCopies": {
-        "type": "object",
-        "required": ["keys", "count"],
-        "properties": {
-            "keys": {"type": "array", "items": {"type": "object", "properties": _KEY}},
-            "count": {"type": "integer"},
+    "KeysWithCopies": closed_object(
+        ["keys", "count"], keys=array_of({"type": "object", "properties": _KEY}), count=INTEGER
+    ),
+    "Copies": closed_object(
+        ["own", "copies", "seen"],
+        own=schema("ListedKey"),
+        copies=array_of(schema("ListedKey")),
+        seen={
+            "type": "string",
+            "description": "Token that identifies this state; send it with a merge.",
         },
-        "additionalProperties": False,
-    },
-    "Copies": {
-        "type": "object",
-        "required": ["own", "copies", "seen"],
-        "properties": {
-            "own": schema("ListedKey"),
-            "copies": {"type": "array", "items": schema("ListedKey")},
-            "seen": {
-                "type": "string",
-                "description": "Token that identifies this state; send it with a merge.",
-            },
+    ),
+    "Merged": closed_object(["version", "merged"], version=INTEGER, merged=INTEGER),
+    "BatchRequest": closed_object(
+        ["operations"],
+        operations={
+            "type": "array",
+            "minItems": 1,
+            "maxItems": BATCH_OPERATIONS_MAX,
+            "items": schema("BatchOperation"),
+            "description": "Applied in order; each operation sees the effects of earlier "
+            "ones. Keys and values are limited to 1 MiB in total.",
         },
-        "additionalProperties": False,
-    },
-    "Merged": {
-        "type": "object",
-        "required": ["version", "merged"],
-        "properties": {"version": {"type": "integer"}, "merged": {"type": "integer"}},
-        "additionalProperties": False,
-    },
-    "BatchRequest": {
-        "type": "object",
-        "required": ["operations"],
-        "properties": {
-            "operations": {
-                "type": "array",
-                "minItems": 1,
-                "maxItems": BATCH_OPERATIONS_MAX,
-                "items": schema("BatchOperation"),
-                "description": "Applied in order; each operation sees the effects of earlier "
-                "ones. Keys and values are limited to 1 MiB in total.",
-            }
+    ),
+    "BatchOperation": closed_object(
+        ["op"],
+        op={"enum": ["put", "append", "delete"]},
+        **_KEY,
+        **_WRITTEN_VALUE,
+        if_version={
+            **_VERSION,
+            "description": "The batch is applied only if the key has this version after the "
+            "preceding operations. 0 means that the key must not exist.",
         },
-        "additionalProperties": False,
-    },
-    "BatchOperation": {
-        "type": "object",
-        "required": ["op"],
-        "properties": {
-            "op": {"enum": ["put", "append", "delete"]},
-            "key": {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-            "key_base64": {**_BASE64, "description": "Replaces `key` for binary keys."},
-            "value": {"type": "string", "description": "The value to put or append."},
-            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
-            "if_version": {
-                "type": "integer",
-                "minimum": 0,
-                "maximum": INTEGER_MAX,
-                "description": "The batch is applied only if the key has this version after the "
-                "preceding operations. 0 means that the key must not exist.",
-            },
-            "ttl": _TTL,
-        },
-        "additionalProperties": False,
-    },
-    "BatchAnswer": {
-        "type": "object",
-        "required": ["versions"],
-        "properties": {"versions": {"type": "array", "items": {"type": "integer"}}},
-        "additionalProperties": False,
-    },
+        ttl=_TTL,
+    ),
+    "BatchAnswer": closed_object(["versions"], versions=array_of(INTEGER)),
     "TxnRequest": {
         "type": "object",
         "properties": {
@@ -180,242 +164,150 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         "additionalProperties": False,
     },
-    "Check": {
-        "type": "object",
-        "properties": {
-            **_KEY,
-            "version": {
-                **_VERSION,
-                "description": "The required version, or 0 if the key must not exist. A check "
-                "with only a key requires the key to exist.",
-            },
-            "at_least": {
-                **_NUMBER,
-                "description": "The minimum numeric value. A missing key counts as 0.",
-            },
-            "value": {"type": "string", "description": "The required value."},
-            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
+    "Check": closed_object(
+        [],
+        **_KEY,
+        version={
+            **_VERSION,
+            "description": "The required version, or 0 if the key must not exist. A check "
+            "with only a key requires the key to exist.",
         },
-        "additionalProperties": False,
-    },
-    "TxnOperation": {
-        "type": "object",
-        "required": ["op"],
-        "properties": {
-            "op": {"enum": ["put", "append", "delete", "add"]},
-            **_KEY,
-            "value": {"type": "string", "description": "The value to put or append."},
-            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
-            "number": {**_NUMBER, "default": 1, "description": "The amount to add."},
-            "if_version": {
-                **_VERSION,
-                "description": "The version that the key must have after the preceding writes.",
-            },
-            "ttl": _TTL,
+        at_least={
+            **_NUMBER,
+            "description": "The minimum numeric value. A missing key counts as 0.",
         },
-        "additionalProperties": False,
-    },
-    "TxnAnswer": {
-        "type": "object",
-        "required": ["versions", "numbers"],
-        "properties": {
-            "versions": {"type": "array", "items": {"type": "integer"}},
-            "numbers": {
+        value={"type": "string", "description": "The required value."},
+        value_base64=_BINARY_VALUE,
+    ),
+    "TxnOperation": closed_object(
+        ["op"],
+        op={"enum": ["put", "append", "delete", "add"]},
+        **_KEY,
+        **_WRITTEN_VALUE,
+        number={**_NUMBER, "default": 1, "description": "The amount to add."},
+        if_version={
+            **_VERSION,
+            "description": "The version that the key must have after the preceding writes.",
+        },
+        ttl=_TTL,
+    ),
+    "TxnAnswer": closed_object(
+        ["versions", "numbers"],
+        versions=array_of(INTEGER),
+        numbers=array_of({"type": ["integer", "null"]}, description="The result of each `add`."),
+    ),
+    "AddRequest": closed_object([], **_KEY, number={**_NUMBER, "default": 1}, ttl=_TTL),
+    "AddAnswer": closed_object(["number", "version"], number=INTEGER, version=INTEGER),
+    "RenewRequest": closed_object(
+        ["keys"],
+        keys={
+            "type": "array",
+            "minItems": 1,
+            "maxItems": 1024,
+            "items": {
                 "type": "array",
-                "items": {"type": ["integer", "null"]},
-                "description": "The result of each `add`.",
-            },
-        },
-        "additionalProperties": False,
-    },
-    "AddRequest": {
-        "type": "object",
-        "properties": {**_KEY, "number": {**_NUMBER, "default": 1}, "ttl": _TTL},
-        "additionalProperties": False,
-    },
-    "AddAnswer": {
-        "type": "object",
-        "required": ["number", "version"],
-        "properties": {"number": {"type": "integer"}, "version": {"type": "integer"}},
-        "additionalProperties": False,
-    },
-    "RenewRequest": {
-        "type": "object",
-        "required": ["keys"],
-        "properties": {
-            "keys": {
-                "type": "array",
-                "minItems": 1,
-                "maxItems": 1024,
-                "items": {
-                    "type": "array",
-                    "prefixItems": [
-                        {
-                            "anyOf": [
-                                {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-                                {
-                                    "type": "object",
-                                    "properties": {"key_base64": _BASE64},
-                                    "required": ["key_base64"],
-                                    "additionalProperties": False,
-                                },
-                            ]
-                        },
-                        {**_VERSION, "minimum": 1},
-                    ],
-                    "minItems": 2,
-                    "maxItems": 2,
-                },
-                "description": "Pairs of a key and its expected version. A key that has been "
-                "written since is not renewed.",
-            }
-        },
-        "additionalProperties": False,
-    },
-    "RenewAnswer": {
-        "type": "object",
-        "required": ["gone"],
-        "properties": {
-            "gone": {
-                "type": "array",
-                "items": {"type": "integer"},
-                "description": "Zero-based indexes of the keys that no longer exist or have a "
-                "different version.",
-            }
-        },
-        "additionalProperties": False,
-    },
-    "TtlRequest": {
-        "type": "object",
-        "required": ["ttl"],
-        "properties": {"ttl": _TTL_SECONDS},
-        "additionalProperties": False,
-    },
-    "TtlAnswer": {
-        "type": "object",
-        "required": ["ttl"],
-        "properties": {"ttl": {"type": ["number", "null"], "minimum": 0}},
-        "additionalProperties": False,
-    },
-    "SnapshotRequest": {
-        "type": "object",
-        "required": ["keys"],
-        "properties": {
-            "keys": {
-                "type": "array",
-                "maxItems": TRANSACTION_OPERATIONS_MAX,
-                "items": {
-                    "anyOf": [
-                        {"type": "string"},
-                        {
-                            "type": "object",
-                            "properties": {"key_base64": _BASE64},
-                            "required": ["key_base64"],
-                            "additionalProperties": False,
-                        },
-                    ]
-                },
-            }
-        },
-        "additionalProperties": False,
-    },
-    "DeleteAnswer": {
-        "type": "object",
-        "properties": {
-            "deleted": {"type": "integer", "description": "Number of keys deleted."},
-            "would_delete": {"type": "integer", "description": "Replaces `deleted` in a dry run."},
-            "keys": {
-                "type": "array",
-                "description": "For a list of keys, one entry per distinct key, in order.",
-                "items": {"type": "object", "properties": {**_KEY, "existed": {"type": "boolean"}}},
-            },
-        },
-        "additionalProperties": False,
-    },
-    "SnapshotAnswer": {
-        "type": "object",
-        "required": ["keys"],
-        "properties": {
-            "keys": {
-                "type": "array",
-                "items": schema("ListedKey"),
-                "description": "One entry per key, in order. A missing key has version 0 and no "
-                "value.",
-            }
-        },
-        "additionalProperties": False,
-    },
-    "Keys": {
-        "type": "object",
-        "required": ["keys", "token"],
-        "properties": {
-            "keys": {"type": "array", "items": schema("ListedKey")},
-            "token": {"type": ["string", "null"], "description": "Token for the next page."},
-        },
-        "additionalProperties": False,
-    },
-    "Count": {
-        "type": "object",
-        "required": ["count"],
-        "properties": {"count": {"type": "integer", "minimum": 0}},
-        "additionalProperties": False,
-    },
-    "ListedKey": {
-        "type": "object",
-        "required": ["version"],
-        "properties": {
-            "key": {"type": "string"},
-            "key_base64": {"type": "string", "description": "Replaces `key` if it is not UTF-8."},
-            "version": {"type": "integer"},
-            "value": {"type": "string"},
-            "value_base64": {
-                "type": "string",
-                "description": "Replaces `value` if it is not UTF-8.",
-            },
-            "is_prefix": {
-                "type": "boolean",
-                "description": "True for a common prefix in a listing with a delimiter.",
-            },
-            "deletion": {
-                "type": "boolean",
-                "description": "True for a sibling that represents a conflicting hinted delete.",
-            },
-        },
-        "additionalProperties": False,
-    },
-    "Done": {
-        "type": "object",
-        "properties": {
-            "config": {"type": "integer", "description": "Number of the new configuration."},
-            "gid": {"type": "integer"},
-            "leader": {"type": "string"},
-        },
-        "additionalProperties": False,
-    },
-    "Compaction": {
-        "type": "object",
-        "required": ["freed_bytes", "complete", "nodes"],
-        "properties": {
-            "freed_bytes": {"type": "integer"},
-            "complete": {"type": "boolean", "description": "Whether no node has an `error`."},
-            "nodes": {
-                "type": "array",
-                "items": {
-                    "type": "object",
-                    "required": ["node", "before_bytes", "after_bytes", "freed_bytes", "error"],
-                    "properties": {
-                        "node": {"type": "string"},
-                        "before_bytes": {"type": ["integer", "null"]},
-                        "after_bytes": {"type": ["integer", "null"]},
-                        "freed_bytes": {"type": ["integer", "null"]},
-                        "error": {"type": ["string", "null"]},
+                "prefixItems": [
+                    {
+                        "anyOf": [
+                            {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
+                            _BINARY_KEY,
+                        ]
                     },
-                    "additionalProperties": False,
-                },
+                    {**_VERSION, "minimum": 1},
+                ],
+                "minItems": 2,
+                "maxItems": 2,
+            },
+            "description": "Pairs of a key and its expected version. A key that has been "
+            "written since is not renewed.",
+        },
+    ),
+    "RenewAnswer": closed_object(
+        ["gone"],
+        gone=array_of(
+            INTEGER,
+            description="Zero-based indexes of the keys that no longer exist or have a "
+            "different version.",
+        ),
+    ),
+    "TtlRequest": closed_object(["ttl"], ttl=_TTL_SECONDS),
+    "TtlAnswer": closed_object(["ttl"], ttl={"type": ["number", "null"], "minimum": 0}),
+    "SnapshotRequest": closed_object(
+        ["keys"],
+        keys={
+            "type": "array",
+            "maxItems": TRANSACTION_OPERATIONS_MAX,
+            "items": {
+                "anyOf": [
+                    STRING,
+                    _BINARY_KEY,
+                ]
             },
         },
-        "additionalProperties": False,
-    },
+    ),
+    "DeleteAnswer": closed_object(
+        [],
+        deleted={"type": "integer", "description": "Number of keys deleted."},
+        would_delete={"type": "integer", "description": "Replaces `deleted` in a dry run."},
+        keys={
+            "type": "array",
+            "description": "For a list of keys, one entry per distinct key, in order.",
+            "items": {"type": "object", "properties": {**_KEY, "existed": BOOLEAN}},
+        },
+    ),
+    "SnapshotAnswer": closed_object(
+        ["keys"],
+        keys=array_of(
+            schema("ListedKey"),
+            description="One entry per key, in order. A missing key has version 0 and no value.",
+        ),
+    ),
+    "Keys": closed_object(
+        ["keys", "token"],
+        keys=array_of(schema("ListedKey")),
+        token={"type": ["string", "null"], "description": "Token for the next page."},
+    ),
+    "Count": closed_object(["count"], count={"type": "integer", "minimum": 0}),
+    "ListedKey": closed_object(
+        ["version"],
+        key=STRING,
+        key_base64={"type": "string", "description": "Replaces `key` if it is not UTF-8."},
+        version=INTEGER,
+        value=STRING,
+        value_base64={
+            "type": "string",
+            "description": "Replaces `value` if it is not UTF-8.",
+        },
+        is_prefix={
+            "type": "boolean",
+            "description": "True for a common prefix in a listing with a delimiter.",
+        },
+        deletion={
+            "type": "boolean",
+            "description": "True for a sibling that represents a conflicting hinted delete.",
+        },
+    ),
+    "Done": closed_object(
+        [],
+        config={"type": "integer", "description": "Number of the new configuration."},
+        gid=INTEGER,
+        leader=STRING,
+    ),
+    "Compaction": closed_object(
+        ["freed_bytes", "complete", "nodes"],
+        freed_bytes=INTEGER,
+        complete={"type": "boolean", "description": "Whether no node has an `error`."},
+        nodes=array_of(
+            closed_object(
+                ["node", "before_bytes", "after_bytes", "freed_bytes", "error"],
+                node=STRING,
+                before_bytes={"type": ["integer", "null"]},
+                after_bytes={"type": ["integer", "null"]},
+                freed_bytes={"type": ["integer", "null"]},
+                error={"type": ["string", "null"]},
+            )
+        ),
+    ),
     "Event": {
         "type": "object",
         "required": ["number", "at", "kind", "text"],
@@ -445,92 +337,72 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         "additionalProperties": True,
     },
-    "Cluster": {
-        "type": "object",
-        "required": ["number", "at", "by", "config", "nodes", "groups", "shards", "rates"],
-        "properties": {
-            "number": {"type": "integer"},
-            "at": {"type": "string", "format": "date-time"},
-            "by": {"type": "string", "description": "The node that collected the snapshot."},
-            "config": _OPEN,
-            "outage": {
-                "type": ["string", "null"],
-                "description": "The nodes that are needed to restore quorum, and the commands "
-                "that start them.",
-            },
-            "warnings": {
-                "type": "array",
-                "items": {"type": "string"},
-                "description": "Groups that would avoidably lose quorum if one zone, rack or "
-                "host failed, and undelivered hinted writes.",
-            },
-            "healing": {
-                "type": "array",
-                "items": {"type": "string"},
-                "description": "The next self-healing steps and their reasons.",
-            },
-            "balance": {
-                "type": ["object", "null"],
-                "description": "How even the nodes are. Null if the controller has no leader, or "
-                "its leader runs 0.5.0 or older.",
-                "required": ["enabled", "peaks", "notes"],
-                "properties": {
-                    "enabled": {"type": "boolean", "description": "Whether rebalancing is on."},
-                    "peaks": {
-                        **_OPEN,
-                        "description": "For `shards`, `load` and `data`: the `node` with the "
-                        "largest share, and the `ratio` of that share to an equal share.",
-                    },
-                    "notes": {
-                        "type": "array",
-                        "items": {"type": "string"},
-                        "description": "The next step and its reason, or why no step can help.",
-                    },
+    "Cluster": closed_object(
+        ["number", "at", "by", "config", "nodes", "groups", "shards", "rates"],
+        number=INTEGER,
+        at={"type": "string", "format": "date-time"},
+        by={"type": "string", "description": "The node that collected the snapshot."},
+        config=_OPEN,
+        outage={
+            "type": ["string", "null"],
+            "description": "The nodes that are needed to restore quorum, and the commands "
+            "that start them.",
+        },
+        warnings=array_of(
+            STRING,
+            description="Groups that would avoidably lose quorum if one zone, rack or "
+            "host failed, and undelivered hinted writes.",
+        ),
+        healing=array_of(STRING, description="The next self-healing steps and their reasons."),
+        balance={
+            "type": ["object", "null"],
+            "description": "How even the nodes are. Null if the controller has no leader, or "
+            "its leader runs 0.5.0 or older.",
+            "required": ["enabled", "peaks", "notes"],
+            "properties": {
+                "enabled": {"type": "boolean", "description": "Whether rebalancing is on."},
+                "peaks": {
+                    **_OPEN,
+                    "description": "For `shards`, `load` and `data`: the `node` with the "
+                    "largest share, and the `ratio` of that share to an equal share.",
                 },
-            },
-            "nodes": {"type": "array", "items": _OPEN},
-            "groups": {"type": "array", "items": _OPEN},
-            "shards": {"type": "array", "items": _OPEN},
-            "rates": _OPEN,
-        },
-        "additionalProperties": False,
-    },
-    "Past": {
-        "type": "object",
-        "required": ["step_seconds", "samples"],
-        "properties": {
-            "step_seconds": {"type": "integer"},
-            "samples": {
-                "type": "array",
-                "items": _OPEN,
-                "description": "Rates and latencies for the time step that ended at `at`, in the "
-                "format of `rates` in the Cluster document.",
+                "notes": array_of(
+                    STRING, description="The next step and its reason, or why no step can help."
+                ),
             },
         },
-        "additionalProperties": False,
-    },
-    "Health": {
-        "type": "object",
-        "required": ["status", "node", "reasons", "warnings"],
-        "properties": {
-            "status": {"enum": ["healthy", "unhealthy"]},
-            "node": {"type": "string"},
-            "reasons": {"type": "array", "items": {"type": "string"}},
-            "warnings": {"type": "array", "items": {"type": "string"}},
-        },
-        "additionalProperties": False,
-    },
+        nodes=array_of(_OPEN),
+        groups=array_of(_OPEN),
+        shards=array_of(_OPEN),
+        rates=_OPEN,
+    ),
+    "Past": closed_object(
+        ["step_seconds", "samples"],
+        step_seconds=INTEGER,
+        samples=array_of(
+            _OPEN,
+            description="Rates and latencies for the time step that ended at `at`, in the "
+            "format of `rates` in the Cluster document.",
+        ),
+    ),
+    "Health": closed_object(
+        ["status", "node", "reasons", "warnings"],
+        status={"enum": ["healthy", "unhealthy"]},
+        node=STRING,
+        reasons=array_of(STRING),
+        warnings=array_of(STRING),
+    ),
     "Status": {
         "type": "object",
         "required": ["node", "cluster", "version", "state", "ready", "config", "groups"],
         "properties": {
-            "node": {"type": "string"},
-            "cluster": {"type": "string"},
-            "version": {"type": "string"},
+            "node": STRING,
+            "cluster": STRING,
+            "version": STRING,
             "state": {"enum": ["starting", "running", "stopping"]},
-            "ready": {"type": "boolean"},
-            "config": {"type": "integer"},
-            "groups": {"type": "array", "items": _OPEN},
+            "ready": BOOLEAN,
+            "config": INTEGER,
+            "groups": array_of(_OPEN),
         },
         "additionalProperties": True,
     },

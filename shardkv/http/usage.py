@@ -4,11 +4,11 @@ from typing import Final
 
 from shardkv.client.usage_reports import hot_document, usage_document
 from shardkv.http.listing import bytes_field
-from shardkv.http.openapi import TIMEOUT, parameter, problems
+from shardkv.http.openapi import TIMEOUT, in_query, json_response, problems
 from shardkv.http.problems import Problem, retry_after
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import JSON, RequestContext, parse_query, parse_timeout, query_integer
-from shardkv.http.schemas import Spec
+from shardkv.http.requests import RequestContext, parse_query, parse_timeout, query_integer
+from shardkv.http.schemas import INTEGER, STRING, Spec, array_of
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 
@@ -55,40 +55,35 @@ class UsageHandlers:
         return json_reply(hot_document(report, bytes_field))
 
 
-_TEXT: Final[Spec] = {"type": "string"}
-_INTEGER: Final[Spec] = {"type": "integer"}
 _NUMBER: Final[Spec] = {"type": "number"}
-_PREFIX: Final = parameter("query", "prefix", "Report only keys with this prefix.", _TEXT)
-_LIMIT: Final = parameter(
-    "query",
+_PREFIX: Final = in_query("prefix", "Report only keys with this prefix.")
+_LIMIT: Final = in_query(
     "limit",
     f"Maximum length of each list of keys or prefixes (default: {LIMIT_DEFAULT}).",
-    {**_INTEGER, "minimum": 0, "maximum": LIMIT_MAX},
+    {**INTEGER, "minimum": 0, "maximum": LIMIT_MAX},
 )
 
 
 def _rows_schema(name: str = "", **fields: Spec) -> Spec:
     """Return the schema of a list of objects with these fields and an optional binary `name`."""
-    binary = {**_TEXT, "description": f"Replaces `{name}` if it is not UTF-8."}
-    named = {name: _TEXT, f"{name}_base64": binary} if name else {}
-    item = {"type": "object", "required": [*fields], "properties": named | fields}
-    return {"type": "array", "items": item}
+    binary = {**STRING, "description": f"Replaces `{name}` if it is not UTF-8."}
+    named = {name: STRING, f"{name}_base64": binary} if name else {}
+    return array_of({"type": "object", "required": [*fields], "properties": named | fields})
 
 
 def _responses(description: str, **fields: Spec) -> Spec:
     body = {"type": "object", "required": [*fields], "properties": fields}
-    return {"200": {"description": description, "content": {JSON: {"schema": body}}}, **problems()}
+    return {**json_response(body, description), **problems()}
 
 
 USAGE: Final[Spec] = {
     "parameters": [
         _PREFIX,
-        parameter("query", "delimiter", "Separates the levels of a key (default: `/`).", _TEXT),
-        parameter(
-            "query",
+        in_query("delimiter", "Separates the levels of a key (default: `/`)."),
+        in_query(
             "depth",
             "Number of levels below the prefix by which keys are grouped (default: 1).",
-            {**_INTEGER, "minimum": 0, "maximum": DEPTH_MAX},
+            {**INTEGER, "minimum": 0, "maximum": DEPTH_MAX},
         ),
         _LIMIT,
         {**TIMEOUT, "description": "Seconds that the scan may go without progress (default: 10)."},
@@ -96,13 +91,13 @@ USAGE: Final[Spec] = {
     "responses": _responses(
         "Sizes in bytes. `chunk_size` is file content that is spread over all shards. Each size in "
         "`prefixes` may be too low by up to `prefix_error`.",
-        keys=_INTEGER,
-        size=_INTEGER,
-        prefixes=_rows_schema("prefix", keys=_INTEGER, size=_INTEGER),
-        largest=_rows_schema("key", size=_INTEGER),
-        shards=_rows_schema(shard=_INTEGER, keys=_INTEGER, size=_INTEGER),
-        chunk_size=_INTEGER,
-        prefix_error=_INTEGER,
+        keys=INTEGER,
+        size=INTEGER,
+        prefixes=_rows_schema("prefix", keys=INTEGER, size=INTEGER),
+        largest=_rows_schema("key", size=INTEGER),
+        shards=_rows_schema(shard=INTEGER, keys=INTEGER, size=INTEGER),
+        chunk_size=INTEGER,
+        prefix_error=INTEGER,
     ),
 }
 HOT: Final[Spec] = {
@@ -110,9 +105,9 @@ HOT: Final[Spec] = {
     "responses": _responses(
         "Estimated operations per second. `missing` names the nodes that are not included. With "
         "`limit=0`, the response has only shards and needs no key permissions.",
-        shards=_rows_schema(shard=_INTEGER, reads=_NUMBER, writes=_NUMBER),
+        shards=_rows_schema(shard=INTEGER, reads=_NUMBER, writes=_NUMBER),
         read_keys=_rows_schema("key", rate=_NUMBER),
         written_keys=_rows_schema("key", rate=_NUMBER),
-        missing={"type": "object", "additionalProperties": _TEXT},
+        missing={"type": "object", "additionalProperties": STRING},
     ),
 }
