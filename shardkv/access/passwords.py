@@ -93,9 +93,9 @@ class PasswordChecker:
             Overloaded: Too many passwords are waiting to be hashed.
         """
         *earlier, last = tokens.password_variants(password)
-        for spelling in earlier:
+        for variant in earlier:
             with suppress(NotLoggedIn):
-                if (result := await self._check(name, spelling, salt, address, verify)) is not None:
+                if (result := await self._check(name, variant, salt, address, verify)) is not None:
                     return result
         return await self._check(name, last, salt, address, verify)
 

@@ -178,8 +178,8 @@ class UserIndex:
         """Return a credential's user and stored secret, or None. The caller checks the expiry."""
         user = self._by_name.get(credential.name)
         # An unknown name takes as long as a wrong secret, so timing does not reveal user names.
-        kept = user.secrets if user is not None and user.secrets else _NO_SECRETS
-        same = [one for one in kept if tokens.digest_matches(one.digest, credential.secret)]
+        stored = user.secrets if user is not None and user.secrets else _NO_SECRETS
+        same = [one for one in stored if tokens.digest_matches(one.digest, credential.secret)]
         return (user, same[0]) if user is not None and same else None
 
     def by_certificate(self, certificate: Iterable[str]) -> User | None:

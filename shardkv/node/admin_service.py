@@ -157,11 +157,11 @@ class AdminService:
         record = ReplicaRecord(gid, uuid, ReplicaId(command.replica), self._rng.getrandbits(63))
         await check_placement(self._groups.client, [self._host.node])
         async with self._creating:
-            here = next((held for held in self._host.records() if held.gid == gid), None)
-            if here is not None and (here.uuid, here.replica) == (uuid, record.replica):
+            existing = next((held for held in self._host.records() if held.gid == gid), None)
+            if existing is not None and (existing.uuid, existing.replica) == (uuid, record.replica):
                 return Done()
-            if here is not None:
-                await self._delete_old_replica(here, uuid)
+            if existing is not None:
+                await self._delete_old_replica(existing, uuid)
             try:
                 await self._host.create_replica(record)
             except ReplicaRefused as error:
@@ -170,16 +170,16 @@ class AdminService:
         log.info("replica created", extra={"gid": gid, "replica": record.replica})
         return Done()
 
-    async def _delete_old_replica(self, here: ReplicaRecord, uuid: GroupUuid) -> None:
+    async def _delete_old_replica(self, existing: ReplicaRecord, uuid: GroupUuid) -> None:
         """Delete the local replica so that one with another ID can replace it.
 
         This is allowed only if the replica never participated in its group, and so has made no
         promises, or if the controller has reported that its group ID now refers to a different
         group (`recovery/service.py`).
         """
-        replica = self._host.replicas.get(here.gid)
+        replica = self._host.replicas.get(existing.gid)
         superseded = replica is not None and replica.stop_reason == SUPERSEDED
-        blank = (superseded and here.uuid != uuid) or (
+        blank = (superseded and existing.uuid != uuid) or (
             replica is not None
             and replica.core.term == 0
             and replica.core.log.last.index == 0
@@ -188,10 +188,10 @@ class AdminService:
         if not blank:
             raise Refused(
                 "ALREADY_EXISTS",
-                f"this node already holds replica {here.replica} of group {here.gid}, which "
-                "has participated in the group and cannot be replaced",
+                f"this node already holds replica {existing.replica} of group {existing.gid}, "
+                "which has participated in the group and cannot be replaced",
             )
-        await self._host.drop_replica(here.gid)
+        await self._host.drop_replica(existing.gid)
 
     async def change_members(self, command: ChangeMembers) -> MembersChanging:
         """Start a membership change.
@@ -222,12 +222,12 @@ class AdminService:
         first = membership.next_id
         add = [(NodeId(node), address) for node, address in command.add]
         try:
-            placed = replica.change_members(add=add, remove=remove)
+            entry = replica.change_members(add=add, remove=remove)
         except (NotLeader, MembershipBusy) as error:
             raise Refused("ABORTED", str(error)) from None
         except MembershipRefused as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
-        await self._wait_for_commit(replica, placed)
+        await self._wait_for_commit(replica, entry)
         ids = tuple(range(first, first + len(add)))
         # Check the committed membership: an ID from a truncated entry may go to another node.
         committed = members(replica.core.log.membership_at(replica.core.commit))
@@ -250,9 +250,8 @@ class AdminService:
         if not remaining or (len(remaining) == len(voters) and not adding):
             return  # the voters do not change, or another check rejects the change
         active_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
-        responded = {
-            replica.id: True
-        }  # possibly live replica -> whether it has responded in this term
+        # For each replica that may be live, whether it has responded in this term.
+        responded = {replica.id: True}
         for id, progress in core.progress.items():
             if progress.last_contact >= active_since and not progress.lost_data:
                 responded[id] = progress.acked_round > 0
@@ -266,11 +265,11 @@ class AdminService:
         if reason:
             raise Refused("FAILED_PRECONDITION", f"{reason} in group {replica.gid}")
 
-    async def _wait_for_commit(self, replica: Replica, placed: EntryId) -> None:
+    async def _wait_for_commit(self, replica: Replica, entry: EntryId) -> None:
         try:
             async with asyncio.timeout(COMMIT_SECONDS):
-                while replica.applied < placed.index:
-                    if replica.core.term != placed.term or not replica.is_leader:
+                while replica.applied < entry.index:
+                    if replica.core.term != entry.term or not replica.is_leader:
                         raise Refused(
                             "ABORTED",
                             "leadership was lost during the membership change; check the "
@@ -328,7 +327,7 @@ class AdminService:
     def _replica_status(self, replica: Replica) -> ReplicaStatus:
         core, gid = replica.core, replica.gid
         membership = core.membership
-        everyone = (*membership.learners, *membership.voters)
+        all_members = (*membership.learners, *membership.voters)
         leader = replica.leader if replica.has_leader_contact else None
         return ReplicaStatus(
             gid=gid,
@@ -347,7 +346,7 @@ class AdminService:
             learners=_member_statuses(membership.learners),
             config_number=self._groups.config_number(gid),
             shards=self._groups.shards(gid),
-            lost=_member_statuses(one for one in everyone if one.id in core.lost_replicas),
+            lost=_member_statuses(one for one in all_members if one.id in core.lost_replicas),
             promote=membership.promote,
             leaving=membership.leaving,
             membership_at=core.log.membership_index,

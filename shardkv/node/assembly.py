@@ -322,11 +322,13 @@ class GroupServices:
         if machine.level > self._marked_level and not self._closed:
             self._marked_level = machine.level
             flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
-            without = (
+            on_failure = (
                 "failed to write the format marker, so an older version will stop without an "
                 "explanation"
             )
-            self._marker_task = start_background_task(self.host.raise_format_marker(flags), without)
+            self._marker_task = start_background_task(
+                self.host.raise_format_marker(flags), on_failure
+            )
 
     async def _start_controller(self) -> None:
         rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), wait_seconds_max=LATE_SECONDS)
@@ -440,13 +442,13 @@ class GroupServices:
         replica = self.host.replicas.get(gid)
         if replica is None:
             return None
-        named = (str(self.host.node), int(gid), replica.record.uuid)
+        identity = (str(self.host.node), int(gid), replica.record.uuid)
         if gid == CONTROLLER:
             number = self.latest_config_number(gid)
             if whole:
                 machine = await replay_log(replica, ControllerMachine(self.nshards))
                 number = machine.view.config.number
-            return ShardStates(*named, number, ())
+            return ShardStates(*identity, number, ())
         group = self.groups.get(gid)
         if group is None:
             return None
@@ -456,7 +458,7 @@ class GroupServices:
         records = enumerate(shards.status.records)
         known = [(shard, record) for shard, record in records if record != ABSENT_RECORD]
         return ShardStates(
-            *named,
+            *identity,
             shards.config_number,
             tuple(
                 ShardState(shard, record.phase, record.number, record.taken_in, record.peer)
@@ -501,8 +503,7 @@ class GroupServices:
 
 
 def _shard_status(shard: ShardId, record: ShardRecord, migration: MigrationDriver) -> ShardStatus:
-    words = (shard, record.phase.name.lower(), record.peer)
+    fields = (shard, record.phase.name.lower(), record.peer)
     if record.phase is not Phase.ARRIVING:
-        return ShardStatus(*words, "")
-    phase, left, rate = migration.progress(shard, record)
-    return ShardStatus(*words, phase, left, rate)
+        return ShardStatus(*fields, "")
+    return ShardStatus(*fields, *migration.progress(shard, record))

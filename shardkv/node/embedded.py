@@ -211,7 +211,7 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
         )
     settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
     _check_shards(directory, shards, shard_count.read_saved(directory))
-    end = _StorageFailureHandler()
+    failures = _StorageFailureHandler()
     closing = AsyncExitStack()  # closes in reverse order
     try:
         with _reporting_damage():
@@ -220,7 +220,7 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
                 identity,
                 compression=settings.config.compression,
                 bloom_filter_bits=settings.config.bloom_filter_bits,
-                on_failure=end.on_failure,
+                on_failure=failures.on_failure,
             )
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
@@ -229,9 +229,9 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
             storage = _Storage(
                 identity, databases.log_store, databases.data_disk, nshards, has_disk_space
             )
-            clerk = await _start_node(storage, timeout, end, closing)
-            assert end.host is not None
-            compactor = Compactor.of(end.host, databases)
+            clerk = await _start_node(storage, timeout, failures, closing)
+            assert failures.host is not None
+            compactor = Compactor.of(failures.host, databases)
             closing.push_async_callback(compactor.close)
             compactor.start()
             clerk.compacts_with(partial(compact_embedded, compactor))
@@ -253,30 +253,40 @@ class _Storage(NamedTuple):
 
 
 async def _start_node(
-    storage: _Storage, timeout: float, end: "_StorageFailureHandler", closing: AsyncExitStack
+    storage: _Storage, timeout: float, failures: "_StorageFailureHandler", closing: AsyncExitStack
 ) -> Clerk:
     """Start the node and return its client. `closing` receives the callbacks that stop them."""
-    identity, nshards = storage.identity, storage.nshards
     transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
-    host = end.host = _create_host(storage, transport, rng)
+    host = failures.host = _create_host(storage, transport, rng)
     closing.callback(host.stop, "the store was closed")
     closing.push_async_callback(transport.close)
     await _bootstrap_groups(host)
-    assembly = _create_services(storage.has_disk_space, host, transport, nshards, rng)
+    address = transport.address
+    assembly = GroupServices(
+        host,
+        transport,
+        addresses=NodeAddresses(client=address, peer=address),
+        nshards=storage.nshards,
+        endpoints=[address],
+        rng=rng,
+        services=NodeServices(
+            has_disk_space=storage.has_disk_space, wall=lambda: time.time_ns() // 1_000_000
+        ),
+    )
     closing.push_async_callback(assembly.close)
     await assembly.open()
-    await _join_store_group(assembly, host, transport.address)
+    await _join_store_group(assembly, host, address)
     group = assembly.groups[GROUP]
     await _raise_feature_level(group.server)
     closing.push_async_callback(group.server.key_expirer.record_time)
     closing.push_async_callback(group.sessions.record_ages)
     await group.server.key_expirer.expire_all_due(STARTUP_EXPIRY_SECONDS)
     await group.sessions.expire_all()
-    clerk = end.clerk = Clerk(
-        transport, assembly.client, rng=rng, timeout=timeout, cluster=identity.cluster
+    clerk = failures.clerk = Clerk(
+        transport, assembly.client, rng=rng, timeout=timeout, cluster=storage.identity.cluster
     )
     closing.push_async_callback(clerk.close)
-    closing.push_async_callback(end.wait_closed)
+    closing.push_async_callback(failures.wait_closed)
     return clerk
 
 
@@ -358,28 +368,6 @@ async def _bootstrap_groups(host: Host) -> None:
         if gid not in known:
             uuid = GroupUuid(secrets.token_bytes(16))
             await host.bootstrap_group(gid, uuid, secrets.randbits(63))
-
-
-def _create_services(
-    has_disk_space: Callable[[], bool],
-    host: Host,
-    transport: InprocTransport,
-    nshards: int,
-    rng: Random,
-) -> GroupServices:
-    address = transport.address
-    return GroupServices(
-        host,
-        transport,
-        addresses=NodeAddresses(client=address, peer=address),
-        nshards=nshards,
-        endpoints=[address],
-        rng=rng,
-        services=NodeServices(
-            has_disk_space=has_disk_space,
-            wall=lambda: time.time_ns() // 1_000_000,
-        ),
-    )
 
 
 def _check_shards(directory: Path, requested: int | None, nshards: int | None) -> None:

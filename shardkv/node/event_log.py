@@ -176,7 +176,7 @@ class EventRecorder:
         if not nodes:
             self._node_conditions.clear()  # report all nodes again after regaining leadership
             return
-        notices: list[NodeEvent] = []
+        node_events: list[NodeEvent] = []
         for node in nodes:
             if 0 < node.silent_seconds < UNRESPONSIVE_SECONDS:
                 continue
@@ -187,12 +187,12 @@ class EventRecorder:
             if condition.silent and before is not None:
                 condition = before._replace(silent=True)
             self._node_conditions[node.node] = condition
-            notices += _health_events(node, before, condition)
+            node_events += _health_events(node, before, condition)
         view = self._context.view()
-        if not notices or view is None:
+        if not node_events or view is None:
             return
-        self._record_events(notices)
-        body = admin.encode(RecentEvents(tuple(notices)))
+        self._record_events(node_events)
+        body = admin.encode(RecentEvents(tuple(node_events)))
         others = [
             at.client for name, at in view.directory.nodes.items() if name != self._context.node
         ]
@@ -206,10 +206,10 @@ class EventRecorder:
         except RpcError as error:  # the node is down or runs an older version
             log.debug("failed to send events to %s: %s", to, error)
 
-    def _record_events(self, notices: Iterable[NodeEvent]) -> None:
-        for notice in notices:
-            event = _to_event(notice, self.events.last)
-            self.events.add([event], self._context.format_time(notice.ago_ms / 1000))
+    def _record_events(self, node_events: Iterable[NodeEvent]) -> None:
+        for node_event in node_events:
+            event = _to_event(node_event, self.events.last)
+            self.events.add([event], self._context.format_time(node_event.ago_ms / 1000))
 
     # Events without a controller
 
@@ -220,8 +220,8 @@ class EventRecorder:
         self._requested_at = now
         view = self._context.view()
         known = [] if view is None else [at.client for at in view.directory.nodes.values()]
-        homes = tuple(self._context.locations())
-        found = await survey(self._context.transport, filter(None, known), homes)
+        locations = tuple(self._context.locations())
+        found = await survey(self._context.transport, filter(None, known), locations)
         if self._leaderless_since is None:
             return  # all groups have a leader again
         self.survey = found
@@ -247,15 +247,16 @@ def _local_group_view(replica: Replica, before: LocalGroupView | None) -> LocalG
     core = replica.core
     leader = replica.leader if replica.has_leader_contact else None
     at = core.log.membership_index
-    same = before is not None and before.membership_at == at
+    if before is not None and before.membership_at == at:
+        voters = before.voters
+    else:
+        voters = tuple(str(member.node) for member in core.membership.voters)
     return LocalGroupView(
         replica.gid,
         core.term,
         "" if leader is None else str(leader.node),
         replica.stop_reason or "",
-        before.voters
-        if same and before is not None
-        else tuple(str(member.node) for member in core.membership.voters),
+        voters,
         at,
     )
 
@@ -281,19 +282,19 @@ def _health_events(
     return found
 
 
-def _to_event(notice: NodeEvent, number: int) -> Event:
+def _to_event(node_event: NodeEvent, number: int) -> Event:
     """Convert a node notification to an event.
 
     Args:
         number: The number of the last event, which distinguishes repeated occurrences.
     """
-    match notice.kind:
+    match node_event.kind:
         case "silent":
-            return silent_event(notice.node, number)
+            return silent_event(node_event.node, number)
         case "full" | "roomy" | "slow" | "quick":
-            return disk_event(notice.node, notice.kind, number)
+            return disk_event(node_event.node, node_event.kind, number)
         case _:
-            return back_event(notice.node, number)
+            return back_event(node_event.node, number)
 
 
 def _encode_event(document: Mapping[str, Any]) -> str:

@@ -186,18 +186,18 @@ class FileGarbageCollector:
         self, shard: ShardId, file: str, version: Version, record: Record
     ) -> None:
         clerk, key = self._clerk(), record_key(file)
-        passed = self._server.key_expirer.elapsed_ttl(shard, key)
+        elapsed = self._server.key_expirer.elapsed_ttl(shard, key)
         retention_ms = CHUNK_RETENTION_SECONDS * RETENTION_FACTOR * 1000
-        if passed and passed.ttl == EXPIRING_MS and passed.ms < retention_ms:
+        if elapsed and elapsed.ttl == EXPIRING_MS and elapsed.ms < retention_ms:
             return
         if await clerk.files.names(record.key, file, None):  # c1
-            if passed:  # it was marked as unreferenced before w4
+            if elapsed:  # it was marked as unreferenced before w4
                 await clerk.set_ttls({key: version}, 0)
             return
-        if not passed:
+        if not elapsed:
             await clerk.set_ttls({key: version}, UNREFERENCED_MS)
             return
-        if passed.ms < GRACE_SECONDS * 1000:
+        if elapsed.ms < GRACE_SECONDS * 1000:
             return
         try:  # c2
             touched = await clerk.put(
@@ -232,11 +232,11 @@ class FileGarbageCollector:
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNK_CONCURRENCY]]
             ttl_results = await asyncio.gather(*[clerk.get_ttl(key) for key in keys])
             gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
-            stay = {
+            lasting = {
                 key: Version(0)
                 for key, ttl_result in zip(keys, ttl_results, strict=True)
                 if ttl_result.version and (ttl_result.left_ms is None or ttl_result.left_ms > ms)
             }
-            if stay:
-                gone += len(await clerk.set_ttls(stay, ms))
+            if lasting:
+                gone += len(await clerk.set_ttls(lasting, ms))
         return gone

@@ -37,8 +37,8 @@ class TypedFiles:
         first = await anext(requests, None)
         if first is None:
             raise InvalidArgument("the stream is empty: its first message must give the file's key")
-        wanted = first.if_version if first.HasField("if_version") else None
-        opening = store.files.open(first.key, "wb", if_version=wanted)
+        if_version = first.if_version if first.HasField("if_version") else None
+        opening = store.files.open(first.key, "wb", if_version=if_version)
         async with self._uploads.acquire(opening) as out:
             out.expect = reauthorize
             request: kv.PutFileRequest | None = first

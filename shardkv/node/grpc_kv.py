@@ -156,8 +156,10 @@ class TypedAuthenticator:
 
     def _authenticate(self, caller: CallerInfo) -> Awaitable[User]:
         # A credential overrides the certificate, whose names are expensive to get.
-        shown = caller.authorization
-        return self._logins.authenticate(shown, caller.address, () if shown else caller.names)
+        authorization = caller.authorization
+        return self._logins.authenticate(
+            authorization, caller.address, () if authorization else caller.names
+        )
 
 
 def _audit_event(caller: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
@@ -211,7 +213,6 @@ class TypedService:
             session=_token(session),
         )
 
-    @_translate_errors
     async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
@@ -230,8 +231,8 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
-            taken = await self._clerk.write_or_keep(request.key, request.value, timeout=timeout)
-            return kv.PutReply(version=taken.version, kept_by=taken.kept_by)
+            result = await self._clerk.write_or_keep(request.key, request.value, timeout=timeout)
+            return kv.PutReply(version=result.version, kept_by=result.kept_by)
         version = await self._clerk.put(
             request.key,
             request.value,
@@ -263,8 +264,8 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, session):
-            taken = await self._clerk.write_or_keep(request.key, None, timeout=timeout)
-            return kv.DeleteReply(kept_by=taken.kept_by)
+            result = await self._clerk.write_or_keep(request.key, None, timeout=timeout)
+            return kv.DeleteReply(kept_by=result.kept_by)
         await self._clerk.delete(
             request.key,
             if_version=if_version,
@@ -425,12 +426,12 @@ class TypedService:
                 f"this node is at its limit of {WATCHES_MAX} watches; retry later or use "
                 "another node",
             )
-        whole = request.WhichOneof("keys") == "key"
+        is_exact = request.WhichOneof("keys") == "key"
         self._limits.watches += 1
         try:
             watching = self._clerk.watch(
-                b"" if whole else request.prefix,
-                key=request.key if whole else None,
+                b"" if is_exact else request.prefix,
+                key=request.key if is_exact else None,
                 existing=request.existing,
             )
             async with watching as watch:

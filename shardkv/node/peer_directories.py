@@ -30,8 +30,8 @@ def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeL
         file = cluster_file.read(directory.parent / cluster_file.NAME)
     except ConfigError:  # Only a cluster of `up` has the file, and `up` reports its errors.
         return NodeLocations((own,))
-    place = file.nodes.get(own.node)
-    if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
+    listed = file.nodes.get(own.node)
+    if file.cluster == cluster.hex() and listed is not None and Path(listed.data) == directory:
         return locations_in_cluster_file(file)
     return NodeLocations((own,))
 
@@ -47,8 +47,8 @@ class PeerDirectories:
         """Return the known nodes. `directory` is "" if it is unknown."""
         if self._known is None:  # read lazily, because a healthy cluster never needs it
             self._known = known_locations(*self._given).nodes
-        homes = {home.node: home for home in self._known}
-        return (*self._known, *(one for one in self._registered() if one.node not in homes))
+        names = {location.node for location in self._known}
+        return (*self._known, *(one for one in self._registered() if one.node not in names))
 
     def _registered(self) -> list[NodeLocation]:
         """Return the nodes that the controller last reported, possibly before a restart."""

@@ -36,7 +36,7 @@ _OMITTED_FIELDS: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `callers`."""
+    """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `authorizer`."""
 
     def __init__(
         self, authorizer: RpcAuthorizer, authenticator: Authenticator, endpoint: AuditEndpoint
@@ -127,12 +127,12 @@ class _AuditedPeer:
             _audit_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
             raise
 
-    async def _call_audited(self, method: str, usual: CallHandler, body: bytes) -> bytes:
+    async def _call_audited(self, method: str, handler: CallHandler, body: bytes) -> bytes:
         before = self._authenticator.users.table if self._authenticator.has_table else OPEN
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
-            answer = await usual(body)
-            outcome = _command_outcome(answer) if method == ctrl.CHANGE else OK
+            response = await handler(body)
+            outcome = _command_outcome(response) if method == ctrl.CHANGE else OK
         except Refused as refused:
             outcome = None if refused.code == "UNAVAILABLE" else refused.message
             raise
@@ -144,12 +144,12 @@ class _AuditedPeer:
                     audit_event,
                     outcome,
                 )
-        return answer
+        return response
 
 
-def _command_outcome(answer: bytes) -> str | None:
+def _command_outcome(response: bytes) -> str | None:
     """Return a controller command's outcome, or None if it must be retried on another node."""
-    reply = ctrl.decode_reply(answer)
+    reply = ctrl.decode_reply(response)
     if reply.status is ctrl.Status.OK:
         return str(error_of(commands.decode_result(reply.payload)) or OK)
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
@@ -230,8 +230,8 @@ def _describe_table_diff(before: UserTable, after: UserTable) -> Iterator[str]:
 
 
 def _describe_permissions(user: User) -> str:
-    def keys(right: str, prefixes: tuple[bytes, ...]) -> list[str]:
-        return [f"{right} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
+    def keys(permission: str, prefixes: tuple[bytes, ...]) -> list[str]:
+        return [f"{permission} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
 
     permissions = (
         ["operate"] if user.is_operator else keys("write", user.writes) + keys("read", user.reads)

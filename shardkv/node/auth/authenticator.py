@@ -146,11 +146,11 @@ class Authenticator:
 
     def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
         """Call `changed` whenever the user table changes. Return a function that unsubscribes."""
-        place = object()
-        self._listeners[place] = changed
+        handle = object()
+        self._listeners[handle] = changed
 
         def unsubscribe() -> None:
-            self._listeners.pop(place, None)
+            self._listeners.pop(handle, None)
 
         return unsubscribe
 

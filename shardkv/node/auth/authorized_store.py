@@ -55,8 +55,8 @@ def _requires_permission(
         @wraps(method)
         def guarded(self: "AuthorizedClerk", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
             self.require(need, key)
-            answer: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
-            return answer
+            result: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
+            return result
 
         return guarded
 
@@ -118,9 +118,9 @@ class AuthorizedClerk:
         return await self.clerk.renew(keys, timeout=timeout)
 
     async def delete_many(self, keys: Iterable[Key], **options: Any) -> dict[Key, bool]:
-        names = list(keys)
-        self._authorize_all(WRITE, names)
-        return await self.clerk.delete_many(names, **options)
+        key_list = list(keys)
+        self._authorize_all(WRITE, key_list)
+        return await self.clerk.delete_many(key_list, **options)
 
     async def delete_prefix(
         self, prefix: bytes | str, *, all_keys: bool = False, **options: Any
@@ -137,9 +137,9 @@ class AuthorizedClerk:
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> dict[Key, Row]:
-        names = list(keys)
-        self._authorize_all(READ, names)
-        return await self.clerk.snapshot(names, timeout=timeout)
+        key_list = list(keys)
+        self._authorize_all(READ, key_list)
+        return await self.clerk.snapshot(key_list, timeout=timeout)
 
     async def batch(
         self,
@@ -168,10 +168,10 @@ class AuthorizedClerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Done:
-        all_checks, wanted = list(checks), list(writes)
+        all_checks, all_writes = list(checks), list(writes)
         self._authorize_all(READ, [check.key for check in all_checks])
-        self._authorize_all(WRITE, [write.key for write in wanted])
-        return await self.clerk.txn(all_checks, wanted, session=session, timeout=timeout)
+        self._authorize_all(WRITE, [write.key for write in all_writes])
+        return await self.clerk.txn(all_checks, all_writes, session=session, timeout=timeout)
 
     async def list_page(self, prefix: bytes | str = b"", **options: Any) -> ListPage:
         self._authorize_range(prefix, options)

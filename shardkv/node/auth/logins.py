@@ -123,10 +123,10 @@ class CredentialVerifier:
             raise
 
     async def _verify_secret(self, name: str, secret: str, address: str) -> User:
-        if (shown := tokens.parse_token(secret)) is not None:
-            if shown.name != name:
+        if (token := tokens.parse_token(secret)) is not None:
+            if token.name != name:
                 raise WrongLogin
-            return await self.authenticator.authenticate(shown)
+            return await self.authenticator.authenticate(token)
         salt = self.authenticator.users.table.salt
         if not salt:  # No user has a password.
             return await self.authenticator.authenticate(None)

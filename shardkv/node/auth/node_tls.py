@@ -209,5 +209,5 @@ def _describe_ssl_error(error: ssl.SSLError) -> str:
 def peer_certificate_names(transport: Any) -> tuple[str, ...]:
     """Return the names in a connection's client certificate, or () if there is none."""
     connection = transport.get_extra_info("ssl_object")
-    shown = None if connection is None else connection.getpeercert()
-    return tuple(name for _, name in shown.get("subjectAltName", ())) if shown else ()
+    certificate = None if connection is None else connection.getpeercert()
+    return tuple(name for _, name in certificate.get("subjectAltName", ())) if certificate else ()

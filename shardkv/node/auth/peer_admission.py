@@ -157,10 +157,8 @@ def _read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
 def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
     """Return why a certificate for `names` may not act as node `sender`, or None if it may."""
     hosts = known.hosts(sender)
-    if not hosts and not known.is_controller_reachable():
-        places = known.all_hosts()
-        if any(covers(name, host) for name in names for host in places):
-            return None
+    if not hosts and not known.is_controller_reachable() and _covers_known_host(names, known):
+        return None
     if not hosts and known.is_starting():
         return MEMBERS_UNKNOWN
     return name_mismatch(sender, names, hosts)
@@ -192,10 +190,12 @@ def is_node(sender: str, names: Sequence[str], known: KnownNodes) -> bool:
     It does if it names the sender and the sender is a node, or if it covers any node's host, as a
     certificate shared by all nodes does.
     """
-    places = known.all_hosts()
-    if any(covers(name, host) for name in names for host in places):
-        return True
-    return rejection_reason(sender, names, known) is None
+    return _covers_known_host(names, known) or rejection_reason(sender, names, known) is None
+
+
+def _covers_known_host(names: Sequence[str], known: KnownNodes) -> bool:
+    hosts = known.all_hosts()
+    return any(covers(name, host) for name in names for host in hosts)
 
 
 class NodeGuard:

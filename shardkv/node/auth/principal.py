@@ -141,7 +141,7 @@ class Principal:
             if check is None or (check.done() and not check.cancelled() and not check.result()):
                 check = loop.create_task(authorize())
 
-        end = self._authenticator.listen(changed)
+        unsubscribe = self._authenticator.listen(changed)
         try:
             async with asyncio.timeout(None) as allowed:
                 yield
@@ -150,7 +150,7 @@ class Principal:
                 raise refusal from None
             raise
         finally:
-            end()
+            unsubscribe()
             if check is not None:
                 check.cancel()
         await self.ensure_authorized()
@@ -176,8 +176,10 @@ class Principal:
     def store(self, clerk: Clerk) -> Store:
         """Return the client for this request. Only an operator gets the unrestricted clerk."""
         if self._clerk is None:
-            is_free = self.user.is_operator and not self.is_long_running
-            self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.permissions)
+            is_unrestricted = self.user.is_operator and not self.is_long_running
+            self._clerk = (
+                clerk if is_unrestricted else AuthorizedClerk(clerk, self.user.permissions)
+            )
         return self._clerk
 
 

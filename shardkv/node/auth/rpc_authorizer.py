@@ -103,7 +103,7 @@ class RpcAuthorizer:
         keys: Keys = lambda: None,
     ) -> None:
         self._authenticator, self._cluster, self._secret = authenticator, cluster, secret
-        self._spellings = tokens.node_secret_variants(secret)
+        self._secret_variants = tokens.node_secret_variants(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.subscribe = authenticator.listen
         self.on_denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
@@ -123,14 +123,14 @@ class RpcAuthorizer:
                 user.name, int(user.is_operator), user.reads, user.writes, int(user.can_back_up)
             ).compatible()
 
-        async def all_(_: Nothing) -> ConnectedClients:
+        async def callers(_: Nothing) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
             found = [self._connected_client(each, now - since) for each, since in connected]
             found += self._authenticator.anonymous.recent(now)
             found.sort(key=lambda caller: caller.stays_connected)
             return ConnectedClients(len(found), tuple(found[:CALLERS_MAX]))
 
-        return {WHO_AM_I: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
+        return {WHO_AM_I: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, callers)}
 
     def _connected_client(self, peer: PeerInfo, seconds: float) -> ConnectedClient:
         is_node = self.is_node(peer)
@@ -145,8 +145,8 @@ class RpcAuthorizer:
         return self._authenticator.authenticate_locally(_presented_token(peer), peer.names)
 
     async def authenticate(self, peer: PeerInfo) -> None:
-        shown = peer.credential.startswith(tokens.TOKEN_SCHEME)
-        if self._only_nodes or not shown or self._authenticator.is_bootstrapping:
+        has_token = peer.credential.startswith(tokens.TOKEN_SCHEME)
+        if self._only_nodes or not has_token or self._authenticator.is_bootstrapping:
             return  # no need to query the controller
         try:
             await self._authenticator.authenticate(_presented_token(peer), peer.names)
@@ -186,13 +186,13 @@ class RpcAuthorizer:
 
     def is_node(self, peer: PeerInfo) -> bool:
         """Return whether a peer has authenticated as a node."""
-        shown = peer.credential
-        if shown.startswith(tokens.TOKEN_SCHEME):
+        credential = peer.credential
+        if credential.startswith(tokens.TOKEN_SCHEME):
             return False  # a token takes precedence over the certificate
-        if self._secret and shown.startswith(tokens.NODE_SCHEME):
-            of = self._cluster, peer.sender, peer.target
-            proofs = (tokens.node_proof(secret, *of) for secret in self._spellings)
-            if any(hmac.compare_digest(shown, proof) for proof in proofs):
+        if self._secret and credential.startswith(tokens.NODE_SCHEME):
+            context = self._cluster, peer.sender, peer.target
+            proofs = (tokens.node_proof(secret, *context) for secret in self._secret_variants)
+            if any(hmac.compare_digest(credential, proof) for proof in proofs):
                 return True
         return self._known is not None and is_node(peer.sender, peer.names, self._known)
 

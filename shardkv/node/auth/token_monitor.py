@@ -46,11 +46,9 @@ class TokenMonitor:
     def __init__(
         self, authenticator: Authenticator, directory: Path, run_in_thread: RunInThread
     ) -> None:
-        self._authenticator, self._directory, self._run_in_thread = (
-            authenticator,
-            directory,
-            run_in_thread,
-        )
+        self._authenticator = authenticator
+        self._directory = directory
+        self._run_in_thread = run_in_thread
         self._saved = token_usage_file.read(directory)
         authenticator.last_used.update(self._saved)
         self._checked_at = authenticator.wall_clock()
