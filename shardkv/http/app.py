@@ -141,9 +141,8 @@ credential for that user.
 """
 
 
-_OPERATE: Final = (
-    AccessRule.OPERATE
-)  # Looking up an enum member is slow, and every request needs it.
+# Looking up an enum member is slow, and every request needs it.
+_OPERATE: Final = AccessRule.OPERATE
 _LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
 
@@ -173,14 +172,14 @@ class App:
         tracing: "Tracing | None" = None,
     ) -> None:
         self._exact: dict[bytes, Methods] = {}
-        below: dict[bytes, Methods] = {}
+        by_prefix: dict[bytes, Methods] = {}
         for route in routes:
             path, is_prefix, _ = route.path.partition("{")
-            methods = (below if is_prefix else self._exact).setdefault(path.encode(), {})
+            methods = (by_prefix if is_prefix else self._exact).setdefault(path.encode(), {})
             methods[route.method] = route
             if route.method == "GET":
                 methods["HEAD"] = route
-        self._by_prefix = tuple(below.items())
+        self._by_prefix = tuple(by_prefix.items())
         self._tracing = tracing
         self._metrics = metrics
         self._authenticator = authenticator
@@ -230,9 +229,11 @@ class App:
         parents = request.headers.values(TRACEPARENT_HEADER)
         parent = parents[0].decode("latin-1") if len(parents) == 1 else ""
         path = next((each.path for each in methods.values()), "")
-        with tracing.request(request.method, path, parent, _trace_attributes(request)) as answered:
+        with tracing.request(
+            request.method, path, parent, _trace_attributes(request)
+        ) as set_status:
             reply = await self._handle(methods, route, rest, request)
-            answered(reply.status)
+            set_status(reply.status)
             return reply
 
     async def _handle(
@@ -278,10 +279,10 @@ class App:
                 principal.audit.record_rejection(principal.audit_event, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
-            answer = problem_reply(_problem_with_hints(error, route, request.headers))
-            if answer.status in (429, 503) and _is_event_source(request.headers):
-                return event_stream_retry_reply(answer)
-            return answer
+            error_reply = problem_reply(_problem_with_hints(error, route, request.headers))
+            if error_reply.status in (429, 503) and _is_event_source(request.headers):
+                return event_stream_retry_reply(error_reply)
+            return error_reply
         except ClientGone:
             raise
         except Exception:
@@ -324,7 +325,7 @@ async def _run_audited(route: "Route", context: RequestContext) -> Reply | Strea
         reply = await route.handler(context)
         outcome = OK
     except (Problem, ShardKVError, ShardCtrlerError) as error:
-        problem = error if isinstance(error, Problem) else problem_of(error)
+        problem = problem_of(error)
         # A 403 is audited separately, as a rejection.
         outcome = None if problem.status == 403 else problem.name
         raise
@@ -338,7 +339,7 @@ def _problem_with_hints(
     error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None", headers: Headers
 ) -> Problem:
     """Return the problem for an error, with the advice that depends on the whole request."""
-    problem = error if isinstance(error, Problem) else problem_of(error)
+    problem = problem_of(error)
     options = None if route is None else route.options
     if isinstance(problem, UnknownOption) and options and (hint := options.hint(problem.option)):
         return BadRequest(f"{problem.rejection}; {hint}")
@@ -364,16 +365,16 @@ def _trace_attributes(request: Request) -> dict[str, str | int]:
     }
     if request.query:
         attributes["url.query"] = "REDACTED"
-    for name, place in (("server", peer.server), ("client", peer.client)):
-        if place is not None:
-            attributes |= {f"{name}.address": place[0], f"{name}.port": place[1]}
+    for name, address in (("server", peer.server), ("client", peer.client)):
+        if address is not None:
+            attributes |= {f"{name}.address": address[0], f"{name}.port": address[1]}
     return attributes
 
 
 def method_not_allowed(handlers: Iterable[str]) -> Reply:
     name, allowed = _allow_header(handlers)
-    words = f"method not allowed; this path accepts {allowed.decode()}"
-    return problem_reply(Problem(405, "method-not-allowed", words, ((name, allowed),)))
+    detail = f"method not allowed; this path accepts {allowed.decode()}"
+    return problem_reply(Problem(405, "method-not-allowed", detail, ((name, allowed),)))
 
 
 def _allow_header(handlers: Iterable[str]) -> tuple[bytes, bytes]:

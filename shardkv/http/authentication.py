@@ -46,8 +46,8 @@ class RequestAuthenticator:
 
     async def _authenticate(self, request: Request) -> User:
         headers, peer = request.headers, request.connection.peer
-        if shown := headers.values(AUTHORIZATION):
-            user = await self._logins.authenticate(shown, peer.address)
+        if authorization := headers.values(AUTHORIZATION):
+            user = await self._logins.authenticate(authorization, peer.address)
         elif request.path != b"/set" and (
             ui_user := self._ui_sessions.user_for(request.path, headers)
         ):

@@ -75,9 +75,8 @@ def check_host(headers: Headers, own: str) -> None:
         Problem: With status 421.
     """
     value = header(headers, b"host")
-    if value is not None and not _is_own_host(
-        value, own
-    ):  # HTTP/1.0 may omit `Host`, but no browser uses HTTP/1.0.
+    # HTTP/1.0 may omit `Host`, but no browser uses HTTP/1.0.
+    if value is not None and not _is_own_host(value, own):
         raise Problem(
             421,
             "wrong-host",

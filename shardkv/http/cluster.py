@@ -3,6 +3,7 @@
 This module performs no I/O.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -69,11 +70,11 @@ def cluster_document(
         locations: The nodes whose data directories are known.
     """
     nodes = [_node_json(name, view, before, now) for name in now.seen]
-    missing = {one.gid: one for one in find_outages(now.seen, members_of(view))}
-    commands = {home.node: home.command for home in locations if home.directory}
+    outages = {one.gid: one for one in find_outages(now.seen, members_of(view))}
+    commands = {location.node: location.command for location in locations if location.directory}
     groups = [
         _group_json(gid, now)
-        | {"needs": describe_outages([missing[gid]], commands, (gid,)) if gid in missing else None}
+        | {"needs": describe_outages([outages[gid]], commands, (gid,)) if gid in outages else None}
         for gid in _gids(view, now)
     ]
     return {
@@ -85,7 +86,7 @@ def cluster_document(
             "shards": len(view.config.shards) if view is not None else 0,
             "groups": [int(gid) for gid in view.config.groups] if view is not None else [],
         },
-        "outage": describe_outages(tuple(missing.values()), commands, _gids(view, now)) or None,
+        "outage": describe_outages(tuple(outages.values()), commands, _gids(view, now)) or None,
         "warnings": [
             *(now.health.at_risk if now.health is not None else ()),
             *(line for queue in now.kept.values() if queue is not None for line in queue.warnings),
@@ -177,13 +178,13 @@ def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
     new = now.loads.get(name)
     rates: dict[str, Any] = {"waiting": new.waiting if new is not None else None}
     span = _load_pair(name, before, now)
-    for counted in ("reads", "writes", "rejected"):
+    for counter in ("reads", "writes", "rejected"):
         rate = None
         if span is not None and before is not None:
             rate = round(
-                (getattr(span[1], counted) - getattr(span[0], counted)) / (now.at - before.at), 1
+                (getattr(span[1], counter) - getattr(span[0], counter)) / (now.at - before.at), 1
             )
-        rates[f"{counted}_per_second"] = rate
+        rates[f"{counter}_per_second"] = rate
     return rates | _latencies([span] if span is not None else [])
 
 
@@ -221,9 +222,7 @@ def _group_json(gid: int, now: Sample) -> dict[str, Any]:
     found = leader_of(gid, now.seen)
     known = found[1] if found is not None else _most_applied(replicas)
     commit = max((replica.commit for _, replica in replicas), default=0)
-    phases: dict[str, int] = {}
-    for shard in known.shards if known is not None else ():
-        phases[shard.phase] = phases.get(shard.phase, 0) + 1
+    phases = Counter(shard.phase for shard in known.shards) if known is not None else {}
     return {
         "gid": gid,
         "role": "controller" if gid == 0 else "store",
@@ -234,7 +233,7 @@ def _group_json(gid: int, now: Sample) -> dict[str, Any]:
         "voters": [member.node for member in known.voters] if known is not None else [],
         "outgoing": [member.node for member in known.outgoing] if known is not None else [],
         "learners": [member.node for member in known.learners] if known is not None else [],
-        "phases": phases,
+        "phases": dict(phases),
         "replicas": [
             {
                 "node": status.node,

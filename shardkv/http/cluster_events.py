@@ -7,11 +7,10 @@ second, so that the migration's phases are visible.
 """
 
 import asyncio
-import json
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
@@ -20,7 +19,7 @@ from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
 from shardkv.http.cluster import Sample, cluster_document
-from shardkv.http.replies import RETRY_MS
+from shardkv.http.replies import RETRY_MS, encode_json
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     HEALTH,
@@ -77,16 +76,14 @@ class NodeReport(NamedTuple):
     hint_status: HintQueueStatus | None
 
 
-class WallClock(Protocol):
-    """Returns the current time in human-readable form."""
-
-    def __call__(self) -> str: ...
-
-
 class ClusterMonitor:
-    """Polls the cluster on behalf of one node's HTTP clients."""
+    """Polls the cluster on behalf of one node's HTTP clients.
 
-    def __init__(self, context: MonitorContext, when: WallClock) -> None:
+    Args:
+        when: Returns the current time in human-readable form.
+    """
+
+    def __init__(self, context: MonitorContext, when: Callable[[], str]) -> None:
         self.events = context.events if context.events is not None else EventLog()
         self.watchers = 0
         self._context = context
@@ -140,7 +137,7 @@ class ClusterMonitor:
                 pieces = []
                 for document in self.events.after(sent):
                     sent = document["number"]
-                    pieces.append(_encode_event("log", _encode_json(document), sent))
+                    pieces.append(_encode_event("log", encode_json(document), sent))
                 sent = min(sent, self.events.last)  # `after` may predate a restart.
                 if self._number != number:
                     number = self._number
@@ -189,15 +186,17 @@ class ClusterMonitor:
 
     async def _collect_sample(self) -> None:
         context, view = self._context, self._context.view()
-        places = (
-            {home.node: home.client for home in context.locations()}
+        client_addresses = (
+            {location.node: location.client for location in context.locations()}
             if view is None
-            else _client_addresses(view)
+            else {str(node): addresses.client for node, addresses in view.directory.nodes.items()}
         )
-        others = {name: place for name, place in places.items() if name != context.node}
-        answers, health, stored = await asyncio.gather(
+        others = {
+            name: address for name, address in client_addresses.items() if name != context.node
+        }
+        reports, health, stored = await asyncio.gather(
             asyncio.gather(*(self._poll_node(to) for to in others.values())),
-            self._fetch_health(places),
+            self._fetch_health(client_addresses),
             context.storage(),
         )
         now = self._loop.time()
@@ -205,7 +204,7 @@ class ClusterMonitor:
         loads: dict[str, NodeLoad | None] = {context.node: context.load()}
         storage: dict[str, NodeStorage | None] = {context.node: stored}
         hint_queues = {context.node: context.hint_status()}
-        for name, reply in zip(others, answers, strict=True):
+        for name, reply in zip(others, reports, strict=True):
             seen[name], loads[name], storage[name], hint_queues[name] = reply
             if (status := seen[name]) is not None and status.node != name:
                 # Another node has taken over the address, so this node counts as unresponsive.
@@ -240,7 +239,7 @@ class ClusterMonitor:
         self._recent_samples.append(sample)
         if any(shard["phase"] == "moving" for shard in self._document["shards"]):
             self._fast_poll_until = max(self._fast_poll_until, now + POLL_SECONDS)
-        self._text = _encode_json(self._document)
+        self._text = encode_json(self._document)
         self._notify()
 
     def _baseline_sample(self, now: float) -> Sample | None:
@@ -250,10 +249,10 @@ class ClusterMonitor:
             self._recent_samples.popleft()
         return self._recent_samples[0] if self._recent_samples else None
 
-    async def _fetch_health(self, places: Mapping[str, str]) -> HealthReport | None:
+    async def _fetch_health(self, client_addresses: Mapping[str, str]) -> HealthReport | None:
         """Return the health report of the controller's leader, or None if it is unavailable."""
         found = leader_of(CONTROLLER, self._sample.seen) if self._sample is not None else None
-        to = places.get(found[0]) if found is not None else None
+        to = client_addresses.get(found[0]) if found is not None else None
         if to is None:
             return None
         transport = self._context.transport
@@ -277,16 +276,7 @@ class ClusterMonitor:
         )
 
 
-def _client_addresses(view: View) -> dict[str, str]:
-    nodes: Mapping[Any, Any] = view.directory.nodes
-    return {str(node): addresses.client for node, addresses in nodes.items()}
-
-
-def _encode_json(document: dict[str, Any]) -> bytes:
-    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
-
-
 def _encode_event(kind: str, data: bytes, number: int | None = None) -> bytes:
     """Encode one server-sent event. `data` is JSON, so it contains no line breaks."""
-    named = b"" if number is None else b"id: %d\n" % number
-    return b"event: %b\n%bdata: %b\n\n" % (kind.encode(), named, data)
+    id_line = b"" if number is None else b"id: %d\n" % number
+    return b"event: %b\n%bdata: %b\n\n" % (kind.encode(), id_line, data)

@@ -180,7 +180,7 @@ def parse_condition(headers: Headers, *, reads: bool = False) -> Condition:
     return found
 
 
-def _parse_tags(headers: Headers, name: bytes, words: str) -> EntityTags:
+def _parse_tags(headers: Headers, name: bytes, display_name: str) -> EntityTags:
     """Parse the entity tags in a header.
 
     `If-None-Match` uses weak comparison, so `W/"3"` equals `"3"`. In `If-Match`, a weak tag never
@@ -190,7 +190,7 @@ def _parse_tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     if value == b"*":
         return _ANY_TAG
     if b'"' not in value or _TAG.sub(b"", value).strip(b", \t"):
-        raise BadRequest(f'{words} must be * or a list of quoted ETags, such as "3"')
+        raise BadRequest(f'{display_name} must be * or a list of quoted ETags, such as "3"')
     weakly = name == b"if-none-match"
     return EntityTags(
         frozenset([tag for prefix, tag in _TAG.findall(value) if weakly or not prefix])

@@ -5,14 +5,13 @@ running totals whose last line reports either completion (`"end":true`) or a pro
 The delete stops if the client disconnects or loses its permission.
 """
 
-import json
 from collections.abc import AsyncIterator
 
 from shardkv.client.range_delete import selected_range
 from shardkv.errors import ShardKVError
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
 from shardkv.http.listing import bytes_field, query_flag
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
@@ -75,9 +74,5 @@ class DeleteHandlers:
 async def _progress_lines(running: RunningDelete) -> AsyncIterator[bytes]:
     """Yield the lines of a streamed delete. The application turns an error into the last line."""
     while not await running.wait():
-        yield _json_line({"deleted": running.deleted})
-    yield _json_line({"end": True, "deleted": running.deleted})
-
-
-def _json_line(document: dict[str, int]) -> bytes:
-    return json.dumps(document, separators=(",", ":")).encode() + b"\n"
+        yield json_line({"deleted": running.deleted})
+    yield json_line({"end": True, "deleted": running.deleted})

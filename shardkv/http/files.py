@@ -22,7 +22,7 @@ from shardkv.http.conditions import (
     if_range_matches,
     parse_condition,
 )
-from shardkv.http.idempotency_key import IdempotencyHeader, parse_idempotency_key
+from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import bytes_field
 from shardkv.http.message import ClientGone
@@ -42,6 +42,7 @@ from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.node.uploads import CHUNKS_PER_UPLOAD, UploadSlots
+from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import (
     CHUNK_BYTES,
     Digest,
@@ -109,8 +110,8 @@ class FileHandlers:
         headers = _with_length(validators, size)
         if part is not None:
             source.seek(part.begin)
-            place = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
-            headers = (*headers, (b"content-range", place))
+            content_range = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
+            headers = (*headers, (b"content-range", content_range))
         if self._streams >= STREAMS_MAX:
             raise overloaded(STREAMS_MAX, "downloads")
         self._streams += 1  # Counted before the first await, or concurrent requests would all pass.
@@ -131,7 +132,9 @@ class FileHandlers:
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /files/{key}`: store the body as a file."""
         key, seconds = parse_key(request.rest), _step_timeout(request)
-        condition, name = parse_condition(request.headers), parse_idempotency_key(request.headers)
+        condition = parse_condition(request.headers)
+        idempotency = parse_idempotency_key(request.headers)
+        once = None if idempotency is None else idempotency.once
         _check_not_form(request.headers)
         clerk = self._clerk(request.principal)
 
@@ -141,37 +144,37 @@ class FileHandlers:
             Raises:
                 RequestNameReused: A request with this idempotency key was already applied.
             """
-            if name is not None and await clerk.files.noted(key, name.once, seconds) is not None:
+            if once is not None and await clerk.files.noted(key, once, seconds) is not None:
                 raise RequestNameReused
             state, version = await _current_state(clerk, key, seconds)
             _check_preconditions(condition, state)
             return version
 
-        wanted: Version | None = None
-        if condition is not UNCONDITIONAL or name is not None:
+        if_version: Version | None = None
+        if condition is not UNCONDITIONAL or once is not None:
             # Check before receiving the body. If the key changes during the upload, the check is
             # repeated.
             try:
-                wanted = await allowed()
+                if_version = await allowed()
             except RequestNameReused:
-                assert name is not None, "only a request with an idempotency key can reuse one"
+                assert once is not None, "only a request with an idempotency key can reuse one"
                 written = await _digest_of_body(request.body.pieces())
-                return await _replay_response(clerk, key, name, written, seconds)
+                return await _replay_response(clerk, key, once, written, seconds)
         if condition is UNCONDITIONAL:
-            wanted = None
-        opening = clerk.files.open(key, "wb", if_version=wanted, timeout=seconds)
+            if_version = None
+        opening = clerk.files.open(key, "wb", if_version=if_version, timeout=seconds)
         async with self._uploads.acquire(opening) as out:
             out.otherwise, out.expect = allowed, request.principal.ensure_authorized
-            if name is not None:
-                out.named(name.once)
+            if once is not None:
+                out.named(once)
             async for piece in request.body.pieces():
                 await out.write(piece)
             try:
                 version = await out.close()
             except RequestNameReused:  # A concurrent duplicate of this request finished first.
-                assert name is not None, "only a request with an idempotency key can reuse one"
+                assert once is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
-                return await _replay_response(clerk, key, name, written, seconds)
+                return await _replay_response(clerk, key, once, written, seconds)
         return _upload_reply(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, request: RequestContext) -> Reply:
@@ -229,26 +232,26 @@ async def _digest_of_body(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
 
 
 async def _replay_response(
-    clerk: Store, key: bytes, name: IdempotencyHeader, sent: IdempotencyRecord, seconds: float
+    clerk: Store, key: bytes, once: IdempotencyKey, sent: IdempotencyRecord, seconds: float
 ) -> Reply:
     """Return the original response to a retried upload, whatever the key holds now.
 
     Raises:
         RequestNameReused: The original request had different content.
     """
-    if await clerk.files.noted(key, name.once, seconds) != sent:
+    if await clerk.files.noted(key, once, seconds) != sent:
         raise RequestNameReused
     state, version = await _current_state(clerk, key, seconds)
     return _upload_reply(sent, version if sent.digest.hex().encode() in state.tags else None)
 
 
-def _upload_reply(note: IdempotencyRecord, version: int | None) -> Reply:
+def _upload_reply(record: IdempotencyRecord, version: int | None) -> Reply:
     """Return the response to an upload. `version` is None if the file was since replaced."""
-    tag = note.digest.hex()
-    facts: dict[str, object] = {"size": note.size, "etag": tag}
+    tag = record.digest.hex()
+    document: dict[str, object] = {"size": record.size, "etag": tag}
     if version is not None:
-        facts["version"] = version
-    return json_reply(facts, headers=((b"etag", b'"%b"' % tag.encode()),))
+        document["version"] = version
+    return json_reply(document, headers=((b"etag", b'"%b"' % tag.encode()),))
 
 
 async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
@@ -272,10 +275,10 @@ def _check_preconditions(condition: Condition, state: ResourceState) -> None:
 
 def _precondition_failed(state: ResourceState) -> Problem:
     if state.tags:
-        words = f"precondition failed: the file's ETag is {_quoted_etag(state).decode()}"
+        detail = f"precondition failed: the file's ETag is {_quoted_etag(state).decode()}"
     else:
-        words = "the file does not exist" if state.is_free else "the key holds a value, not a file"
-    return Problem(412, "version-mismatch", words)
+        detail = "the file does not exist" if state.is_free else "the key holds a value, not a file"
+    return Problem(412, "version-mismatch", detail)
 
 
 def _step_timeout(request: RequestContext) -> float:
@@ -335,10 +338,10 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
         Problem: The range is outside the file.
     """
     value = header(headers, b"range")
-    wanted = None if value is None else _RANGE.fullmatch(value.strip())
-    if wanted is None or not size:
+    requested = None if value is None else _RANGE.fullmatch(value.strip())
+    if requested is None or not size:
         return None
-    first, last = (_parse_offset(digits) for digits in wanted.groups())
+    first, last = (_parse_offset(digits) for digits in requested.groups())
     if first is None and last is None:
         return None
     if first is None:
@@ -350,12 +353,12 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
     else:
         part = ByteRange(first, min(last + 1, size))
     if part.begin >= part.end:
-        place = ((b"content-range", b"bytes */%d" % size),)
+        content_range = ((b"content-range", b"bytes */%d" % size),)
         raise Problem(
             416,
             "no-such-range",
             f"the range is outside the file, which is {size} bytes long",
-            place,
+            content_range,
         )
     return part
 

@@ -7,7 +7,6 @@ sent. A browser that loses its connection reconnects automatically and starts a 
 """
 
 import asyncio
-import json
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -18,7 +17,7 @@ from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
 from shardkv.http.problems import BadRequest, overloaded, problem_of
-from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply
+from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
 from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
 from shardkv.node.auth.authorized_store import Store
@@ -126,5 +125,4 @@ class KeyWatches:
 
 def _encode_event(change: Change) -> bytes:
     document = row_document(Listed(change.key, change.version, change.value))
-    data = json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
-    return b"event: change\ndata: %b\n\n" % data
+    return b"event: change\ndata: %b\n\n" % encode_json(document)

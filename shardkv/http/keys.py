@@ -28,7 +28,7 @@ from shardkv.http.limits import (
 )
 from shardkv.http.message import HalfClosed, Headers
 from shardkv.http.options import GUARDS, normalized
-from shardkv.http.problems import BadRequest, Problem, UnknownOption, problem_of
+from shardkv.http.problems import BadRequest, Problem, UnknownOption, key_not_found, problem_of
 from shardkv.http.replies import (
     APPENDED,
     DELETED,
@@ -136,17 +136,21 @@ class KeyHandlers:
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
         key, timeout, condition, is_one = _parse_write(request, "consistency")
-        name, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        idempotency, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
         if form == JSON:
             key_text(key)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
-        shown = value if sent == JSON else None
-        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, name, ttl, session):
-            taken = await clerk.write_or_keep(key, value, timeout=timeout)
-            return hinted_write_reply(key, form, taken, STORED, shown)
+        echoed = value if sent == JSON else None
+        if (
+            is_one
+            and condition is UNCONDITIONAL
+            and allows_hinted_write(ONE, idempotency, ttl, session)
+        ):
+            result = await clerk.write_or_keep(key, value, timeout=timeout)
+            return hinted_write_reply(key, form, result, STORED, echoed)
 
         async def write(if_version: int | None, once: IdempotencyKey | None, timeout: float) -> int:
             return await clerk.put(
@@ -155,13 +159,13 @@ class KeyHandlers:
             )  # fmt: skip
 
         with session_token_on_errors(session):
-            version = await _perform_write(clerk, key, condition, name, timeout, write)
-        return with_session_token(written_reply(key, form, version, STORED, shown), session)
+            version = await _perform_write(clerk, key, condition, idempotency, timeout, write)
+        return with_session_token(written_reply(key, form, version, STORED, echoed), session)
 
     async def append(self, request: RequestContext) -> Reply:
         """Handle `POST /append/{key}`: append the body to the value."""
         key, timeout, condition, _ = _parse_write(request)
-        name, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        idempotency, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
         if form == JSON:
@@ -175,21 +179,21 @@ class KeyHandlers:
             )
 
         with session_token_on_errors(session):
-            version = await _perform_write(clerk, key, condition, name, timeout, write)
+            version = await _perform_write(clerk, key, condition, idempotency, timeout, write)
         return with_session_token(written_reply(key, form, version, APPENDED, None), session)
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /kv/{key}`. Without `If-Match`, deleting a missing key succeeds."""
         key, timeout, condition, is_one = _parse_write(request, "consistency")
-        name = parse_idempotency_key(request.headers)
+        idempotency = parse_idempotency_key(request.headers)
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
-        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, name, session):
-            taken = await clerk.write_or_keep(key, None, timeout=timeout)
-            return hinted_write_reply(key, form, taken, DELETED, None)
+        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, idempotency, session):
+            result = await clerk.write_or_keep(key, None, timeout=timeout)
+            return hinted_write_reply(key, form, result, DELETED, None)
 
         async def write(
             if_version: int | None, once: IdempotencyKey | None, timeout: float
@@ -199,7 +203,7 @@ class KeyHandlers:
             )
 
         with session_token_on_errors(session):
-            await _perform_write(clerk, key, condition, name, timeout, write)
+            await _perform_write(clerk, key, condition, idempotency, timeout, write)
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
     async def legacy_get(self, request: RequestContext) -> Reply:
@@ -215,7 +219,7 @@ class KeyHandlers:
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
             if row.value is None:
-                raise Problem(404, "key-not-found", "the key does not exist")
+                raise key_not_found()
             if (known := _not_modified(row, condition)) is not None:
                 return with_session_token(known, session)
             text_or_406(row.value)
@@ -268,10 +272,10 @@ def _parse_wait(
 
 def _wants_ttl(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     """Return whether a read requests the remaining TTL. Raise `BadRequest` on misuse."""
-    request = query["ttl"].lower()
-    if request == b"false":
+    flag = query["ttl"].lower()
+    if flag == b"false":
         return False
-    if request != b"true":
+    if flag != b"true":
         raise BadRequest(f"on a read, ttl must be true or false; {TTL_HEADER_HINT}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
         raise BadRequest(
@@ -314,7 +318,7 @@ def _perform_write(
     clerk: Store,
     key: bytes,
     condition: Condition,
-    name: IdempotencyHeader | None,
+    idempotency: IdempotencyHeader | None,
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> Awaitable[T]:
@@ -328,26 +332,26 @@ def _perform_write(
         write: Performs the write, given the required version, the idempotency token and the timeout
             in seconds.
     """
-    if condition is UNCONDITIONAL and name is None:  # Fast path for most writes.
+    if condition is UNCONDITIONAL and idempotency is None:  # Fast path for most writes.
         return write(None, None, timeout)
-    return _conditional_write(clerk, key, condition, name, timeout, write)
+    return _conditional_write(clerk, key, condition, idempotency, timeout, write)
 
 
 async def _conditional_write(
     clerk: Store,
     key: bytes,
     condition: Condition,
-    name: IdempotencyHeader | None,
+    idempotency: IdempotencyHeader | None,
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> T:
     is_plain = condition is UNCONDITIONAL or condition.if_version is not None
-    if is_plain and name is None:
+    if is_plain and idempotency is None:
         return await write(condition.if_version, None, timeout)
     if condition.match is not None and not (condition.match.any or condition.match.versions):
         raise Problem(412, "version-mismatch", "If-Match contains no valid key version")
     deadline = Deadline(timeout)
-    if name is not None:
+    if idempotency is not None:
         if not is_plain:
             # A retry would read the version that the first attempt wrote, and so be a different
             # request.
@@ -355,7 +359,7 @@ async def _conditional_write(
                 "with an Idempotency-Key, the condition must be If-Match with a single ETag, "
                 "or If-None-Match: *"
             )
-        once = await name.token(clerk, key, timeout)
+        once = await idempotency.token(clerk, key, timeout)
         return await write(condition.if_version, once, deadline.remaining)
     while True:
         # This also reads a file's version, because a write replaces a file.
@@ -490,6 +494,6 @@ def _errors_with_token(session: ReadSession) -> Iterator[None]:
     try:
         yield
     except (Problem, ShardKVError) as error:
-        problem = error if isinstance(error, Problem) else problem_of(error)
+        problem = problem_of(error)
         problem.headers += ((SESSION, str(session).encode()),)
         raise problem from error

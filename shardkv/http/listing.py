@@ -21,7 +21,7 @@ from shardkv.http.problems import (
     overloaded,
     problem_of,
 )
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_reply
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
@@ -135,28 +135,26 @@ class ListHandler:
         self, first: Listed | None, rows: AsyncIterator[Listed]
     ) -> AsyncIterator[bytes]:
         count = 0
-        gathered: list[bytes] = []
+        lines: list[bytes] = []
         size = 0
         try:
             row = first
             while row is not None:
-                line = _json_line(_entry_json(row))
-                gathered.append(line)
+                line = json_line(_entry_json(row))
+                lines.append(line)
                 count, size = count + 1, size + len(line)
                 if size >= _PIECE_BYTES:
-                    yield b"".join(gathered)
-                    gathered, size = [], 0
+                    yield b"".join(lines)
+                    lines, size = [], 0
                 row = await anext(rows, None)
-            gathered.append(_json_line({"end": True, "keys": count}))
-        except (ShardKVError, ShardCtrlerError) as error:
-            gathered.append(_json_line({"problem": json.loads(problem_of(error).body())}))
-        except Problem as problem:
-            gathered.append(_json_line({"problem": json.loads(problem.body())}))
+            lines.append(json_line({"end": True, "keys": count}))
+        except (Problem, ShardKVError, ShardCtrlerError) as error:
+            lines.append(json_line({"problem": json.loads(problem_of(error).body())}))
         except Exception:
-            gathered.append(_json_line({"problem": json.loads(internal_error().body())}))
-            yield b"".join(gathered)
+            lines.append(json_line({"problem": json.loads(internal_error().body())}))
+            yield b"".join(lines)
             raise
-        yield b"".join(gathered)
+        yield b"".join(lines)
 
 
 def _entry_json(row: Listed) -> dict[str, Any]:
@@ -181,10 +179,6 @@ def bytes_field(name: str, data: bytes) -> dict[str, str]:
         return {name: data.decode()}
     except UnicodeDecodeError:
         return {f"{name}_base64": b64encode(data).decode()}
-
-
-def _json_line(document: dict[str, Any]) -> bytes:
-    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
 def query_flag(query: Mapping[str, bytes], name: str) -> bool:

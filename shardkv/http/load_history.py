@@ -92,7 +92,7 @@ def merge_samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any
 
     A step is omitted if no node has samples for both its start and its end.
     """
-    by_step = [{one.ago: one.load for one in notes.samples} for notes in known]
+    by_step = [{one.ago: one.load for one in history.samples} for history in known]
     found = []
     for ago in range(STEPS_MAX - 1, -1, -1):
         spans = [

@@ -73,8 +73,10 @@ class UiSessions:
         user = self._logins.authenticator.users.by_name(login.user.name)
         if user is None or user.secrets != login.user.secrets or self._logins.now() > login.ends:
             return None
-        shown = next((value for name, value in headers if name == PAGE_HEADER), b"")
-        if path not in COOKIE_ONLY_PATHS and not hmac.compare_digest(shown, login.page.encode()):
+        page_secret = next((value for name, value in headers if name == PAGE_HEADER), b"")
+        if path not in COOKIE_ONLY_PATHS and not hmac.compare_digest(
+            page_secret, login.page.encode()
+        ):
             return None
         if login.token is None:
             return user

@@ -8,6 +8,7 @@ unauthenticated.
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -405,18 +406,19 @@ def _replica_metrics(status: NodeStatus) -> Iterator[Family]:
 
 
 def _raft_metrics(host: Host) -> Iterator[Family]:
-    led = CounterMetricFamily(
+    replicas = sorted(host.replicas.items())
+    yield _counters(
         "shardkv_raft_elections_won",
         "Number of times this replica has become leader.",
-        labels=("group",),
+        "group",
+        [(gid, own.elections_won) for gid, own in replicas],
     )
     behind = GaugeMetricFamily(
         "shardkv_raft_follower_lag_entries",
         "Number of entries that a member has not acknowledged; reported by the leader.",
         labels=("group", "member"),
     )
-    for gid, own in sorted(host.replicas.items()):
-        led.add_metric((str(gid),), own.elections_won)
+    for gid, own in replicas:
         if not own.is_leader:
             continue
         last = own.core.log.last.index
@@ -424,7 +426,6 @@ def _raft_metrics(host: Host) -> Iterator[Family]:
             member = own.member(id_)
             if id_ not in (NO_REPLICA, own.id) and member is not None:
                 behind.add_metric((str(gid), str(member.node)), last - progress.match)
-    yield led
     yield behind
     yield _counter(
         "shardkv_raft_frames_sent", "Frames sent to other nodes; each frame can batch the "
@@ -439,7 +440,7 @@ def _raft_metrics(host: Host) -> Iterator[Family]:
         "Raft log reads, served from memory (hit) or from disk (miss).",
         labels=("group", "result"),
     )
-    for gid, own in sorted(host.replicas.items()):
+    for gid, own in replicas:
         read = own.core.log
         reads.add_metric((str(gid), "hit"), read.reads - read.disk_reads)
         reads.add_metric((str(gid), "miss"), read.disk_reads)
@@ -603,21 +604,19 @@ def _disk_metrics(node: StartingNode, database_bytes: Mapping[str, int]) -> Iter
 
 
 def _lock_metrics(assembly: GroupServices) -> Iterator[Family]:
-    held = GaugeMetricFamily(
+    by_group = sorted(assembly.locks().items())
+    yield _gauges(
         "shardkv_locks_held",
         "Number of locks held; reported by the group's leader.",
-        labels=("group",),
+        "group",
+        [(gid, len(locks)) for gid, locks in by_group],
     )
-    waiting = GaugeMetricFamily(
+    yield _gauges(
         "shardkv_locks_waiting",
         "Number of clients waiting for a lock; reported by the group's leader.",
-        labels=("group",),
+        "group",
+        [(gid, sum(lock.waiting for lock in locks)) for gid, locks in by_group],
     )
-    for gid, locks in sorted(assembly.locks().items()):
-        held.add_metric((str(gid),), len(locks))
-        waiting.add_metric((str(gid),), sum(lock.waiting for lock in locks))
-    yield held
-    yield waiting
 
 
 def _usage_metrics(assembly: GroupServices) -> Iterator[Family]:
@@ -706,9 +705,5 @@ def _histograms(
 
 def buckets_of(histogram: Histogram) -> list[Any]:
     """Return cumulative `(upper bound in seconds, count)` buckets, ending with `+Inf`."""
-    found, cumulative = [], 0
     bounds = [f"{bound / 1e6:g}" for bound in BOUNDS_US]
-    for bound, count in zip([*bounds, "+Inf"], histogram.buckets, strict=True):
-        cumulative += count
-        found.append((bound, cumulative))
-    return found
+    return list(zip([*bounds, "+Inf"], accumulate(histogram.buckets), strict=True))

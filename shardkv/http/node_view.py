@@ -125,9 +125,14 @@ class RunningNode(NamedTuple):
             if shards
         ]
         outage = survey.outage_reason() if survey is not None else ""
-        few = under_replication_warnings(self.view, [self.start.status()])
+        under_replicated = under_replication_warnings(self.view, [self.start.status()])
         hints = self.hint_status()
-        return (*few, *missing, *([outage] if outage else []), *(hints.warnings if hints else ()))
+        return (
+            *under_replicated,
+            *missing,
+            *([outage] if outage else []),
+            *(hints.warnings if hints else ()),
+        )
 
     def unserved_shards(self) -> Mapping[int, Sequence[int]]:
         """See `unserved_here`."""
@@ -137,10 +142,9 @@ class RunningNode(NamedTuple):
     def replication_factor_of(self, gid: int) -> int:
         """Return a group's desired replication factor, or 0 if none is set."""
         view = self.view
-        is_configured = view is not None and gid in (CONTROLLER, *view.config.groups)
-        return (
-            desired_replication(view.directory).of(gid) if view is not None and is_configured else 0
-        )
+        if view is None or gid not in (CONTROLLER, *view.config.groups):
+            return 0
+        return desired_replication(view.directory).of(gid)
 
     def _replicas(self) -> Iterable[LocalGroupView]:
         for gid, replica in sorted(self.host.replicas.items()):

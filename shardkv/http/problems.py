@@ -166,12 +166,14 @@ def overloaded(limit: int, what: str) -> Problem:
     return Problem(429, "overloaded", detail, retry_after())
 
 
-def problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
-    """Convert a store or controller error to a problem.
+def problem_of(error: Problem | ShardKVError | ShardCtrlerError) -> Problem:
+    """Convert a store or controller error to a problem. A problem is returned unchanged.
 
     `OutcomeUnknown` maps to 504, never 503. Clients retry a 503 automatically, which is unsafe for
     a request that may have been applied.
     """
+    if isinstance(error, Problem):
+        return error
     problem = _problem_of(error)
     if isinstance(error, ShardKVError):
         problem.operation, problem.deleted = error.operation, error.deleted
@@ -217,6 +219,10 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(409, name, text)
         case _:
             return Problem(503, name, text, retry_after())
+
+
+def key_not_found() -> Problem:
+    return Problem(404, "key-not-found", "the key does not exist")
 
 
 def no_such_path() -> Problem:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from json.encoder import encode_basestring as _quoted
 from typing import Final, NamedTuple
 
-from shardkv.http.problems import MEDIA_TYPE, Problem
+from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Living, Row
@@ -56,6 +56,15 @@ class Reply(NamedTuple):
     body: bytes = b""
     headers: Headers = ()
     cacheable: bool = False  # Whether `headers` set a cache policy. If not, caching is disabled.
+
+
+def encode_json(document: object) -> bytes:
+    """Encode a document as compact JSON, which contains no line breaks."""
+    return _ENCODER.encode(document).encode()
+
+
+def json_line(document: object) -> bytes:
+    return encode_json(document) + b"\n"
 
 
 def problem_reply(problem: Problem) -> Reply:
@@ -117,7 +126,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
         Problem: The key does not exist, or the key or value cannot be represented in JSON.
     """
     if row.value is None:
-        raise Problem(404, "key-not-found", "the key does not exist")
+        raise key_not_found()
     if form == OCTETS:
         return Reply(200, row.value, (*_OCTETS_HEADERS, *etag(row.version), VARY_ACCEPT))
     name = key_text(key)
@@ -141,14 +150,14 @@ def row_with_ttl_reply(key: bytes, row_with_ttl: Living, form: str) -> Reply:
     key does not expire.
     """
     reply = row_reply(key, Row(row_with_ttl.value, row_with_ttl.version), form)
-    left = row_with_ttl.remaining
+    remaining = row_with_ttl.remaining
     if form == JSON:
         reply = json_reply(
-            {**json.loads(reply.body), "ttl": left}, headers=etag(row_with_ttl.version)
+            {**json.loads(reply.body), "ttl": remaining}, headers=etag(row_with_ttl.version)
         )
-    if left is None:
+    if remaining is None:
         return reply
-    return reply._replace(headers=(*reply.headers, (b"shardkv-ttl", b"%.3f" % left)))
+    return reply._replace(headers=(*reply.headers, (b"shardkv-ttl", b"%.3f" % remaining)))
 
 
 def written_reply(key: bytes, form: str, version: int, message: str, value: bytes | None) -> Reply:
@@ -170,13 +179,13 @@ def written_reply(key: bytes, form: str, version: int, message: str, value: byte
 
 
 def hinted_write_reply(
-    key: bytes, form: str, taken: HintedWriteResult, message: str, value: bytes | None
+    key: bytes, form: str, result: HintedWriteResult, message: str, value: bytes | None
 ) -> Reply:
     """Return the response to a `consistency=one` write: 202 if hinted, otherwise as usual."""
-    if not taken.kept_by:
-        return written_reply(key, form, taken.version, message, value)
-    headers = ((b"shardkv-kept-by", taken.kept_by.encode()),)
+    if not result.kept_by:
+        return written_reply(key, form, result.version, message, value)
+    headers = ((b"shardkv-kept-by", result.kept_by.encode()),)
     if form == OCTETS:
         return Reply(202, b"", headers)
-    document = {"key": key_text(key), "kept_by": taken.kept_by, "message": HINTED}
+    document = {"key": key_text(key), "kept_by": result.kept_by, "message": HINTED}
     return json_reply(document, 202, headers)

@@ -54,7 +54,7 @@ _BOM: Final = b"\xef\xbb\xbf"
 _UTF_8: Final = re.compile(r"utf[-_]?8|(us[-_]?)?ascii")
 """The names of UTF-8 and of its subset ASCII."""
 _TIMEOUT: Final = re.compile(r"[0-9]{1,5}(\.[0-9]{1,6})?", re.ASCII)
-_WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
+_INTEGER: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
 
 _RAW_BODY_HINT: Final = f"To store the body itself, send it as {OCTETS}"
 TTL_HEADER_HINT: Final = (
@@ -215,8 +215,8 @@ def _media_type(value: bytes) -> str:
         key, _, charset = parameter.replace(" ", "").replace('"', "").partition("=")
         # Raw bytes have no charset, but some clients add one to every media type.
         if key == "charset" and name != OCTETS and not _UTF_8.match(charset):
-            words = f"the charset must be UTF-8, not {quoted(charset)}; or send {OCTETS}"
-            raise Problem(415, "unsupported-charset", words)
+            detail = f"the charset must be UTF-8, not {quoted(charset)}; or send {OCTETS}"
+            raise Problem(415, "unsupported-charset", detail)
     return name
 
 
@@ -271,8 +271,8 @@ def _parse_quality(part: str) -> tuple[str, float]:
 def expect_json(headers: Headers) -> None:
     """Raise `Problem` unless the body is declared as JSON."""
     if media_type(headers) != JSON:
-        words = f"the body must be JSON and declared as such: curl -H 'Content-Type: {JSON}'"
-        raise Problem(415, "unsupported-media-type", words)
+        detail = f"the body must be JSON and declared as such: curl -H 'Content-Type: {JSON}'"
+        raise Problem(415, "unsupported-media-type", detail)
 
 
 def parse_json(
@@ -378,7 +378,7 @@ def query_integer(
     if raw is None:
         return default
     text = raw.decode("utf-8", "replace")
-    if not _WHOLE.fullmatch(text) or not minimum <= int(text) <= maximum:
+    if not _INTEGER.fullmatch(text) or not minimum <= int(text) <= maximum:
         raise BadRequest(
             f"{name} must be an integer from {minimum} to {maximum}, not {quoted(text)}"
         )
@@ -400,24 +400,24 @@ async def while_connected(request: Request, half_close_seconds: float) -> AsyncI
         HalfClosed: The client stopped sending, and a response can still be attempted.
     """
     loop = asyncio.get_running_loop()
-    leaving = loop.create_task(request.wait_closed(half_close_seconds))
+    disconnected = loop.create_task(request.wait_closed(half_close_seconds))
     try:
         async with asyncio.timeout(None) as scope:
 
-            def left(_: object) -> None:
+            def on_disconnect(_: object) -> None:
                 scope.reschedule(loop.time())
 
-            leaving.add_done_callback(left)
+            disconnected.add_done_callback(on_disconnect)
             try:
                 yield
             finally:
-                leaving.remove_done_callback(left)
+                disconnected.remove_done_callback(on_disconnect)
     except TimeoutError:
         if scope.expired():
             raise (ClientGone if request.is_closed else HalfClosed) from None
         raise
     finally:
-        leaving.cancel()
+        disconnected.cancel()
 
 
 class BodyBudget:
@@ -469,19 +469,19 @@ class Body:
         """
         self._check_content_length(bytes_max)
         body, is_last = await self._next_chunk(BODY_SECONDS)
+        size = len(body)
+        self._check_size(size, bytes_max)
         if is_last:  # Most bodies arrive in a single chunk.
-            self._check_size(len(body), bytes_max)
             return body
         pieces = [body]
-        self._reserve(len(body), bytes_max)
-        size = len(body)
+        self._reserve(size)
         loop = asyncio.get_running_loop()
         until = loop.time() + BODY_SECONDS
         while not is_last:
             piece, is_last = await self._next_chunk(until + size / BODY_RATE_MIN - loop.time())
             size += len(piece)
             self._check_size(size, bytes_max)
-            self._reserve(len(piece), bytes_max)
+            self._reserve(len(piece))
             pieces.append(piece)
         return b"".join(pieces)
 
@@ -517,8 +517,8 @@ class Body:
         try:
             piece = await self._request.receive(seconds)
         except TimeoutError:
-            words = "timed out reading the request body; the request had no effect"
-            raise Problem(408, "body-too-slow", words, CLOSE) from None
+            detail = "timed out reading the request body; the request had no effect"
+            raise Problem(408, "body-too-slow", detail, CLOSE) from None
         # Read this first: more may arrive during the await below.
         is_last = self._request.is_complete
         await self._reauthorize()
@@ -531,11 +531,10 @@ class Body:
 
     def _check_size(self, size: int, bytes_max: int) -> None:
         if size > bytes_max:
-            words = f"the body is longer than {bytes_max} bytes; {USE_FILES_HINT}"
-            raise Problem(413, "body-too-long", words, CLOSE)
+            detail = f"the body is longer than {bytes_max} bytes; {USE_FILES_HINT}"
+            raise Problem(413, "body-too-long", detail, CLOSE)
 
-    def _reserve(self, size: int, bytes_max: int) -> None:
-        self._check_size(self._reserved + size, bytes_max)
+    def _reserve(self, size: int) -> None:
         self._budget.reserve(size)
         self._reserved += size
 
@@ -589,6 +588,13 @@ class RequestContext(NamedTuple):
     body: Body
     client: str  # The source address.
     principal: Principal
+
+
+def parse_key_request(request: RequestContext) -> tuple[bytes, float]:
+    """Return the key and the timeout, the only query parameter, of a route that returns JSON."""
+    key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
+    negotiate_media_type(request.headers, JSON)
+    return key, timeout
 
 
 async def read_json_request(

@@ -237,12 +237,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         keys={
             "type": "array",
             "maxItems": TRANSACTION_OPERATIONS_MAX,
-            "items": {
-                "anyOf": [
-                    STRING,
-                    _BINARY_KEY,
-                ]
-            },
+            "items": {"anyOf": [STRING, _BINARY_KEY]},
         },
     ),
     "DeleteAnswer": closed_object(

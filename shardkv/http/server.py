@@ -52,7 +52,7 @@ from shardkv.http.limits import (
     URL_BYTES_MAX,
 )
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
-from shardkv.http.problems import MEDIA_TYPE, Problem, internal_error, retry_after
+from shardkv.http.problems import MEDIA_TYPE, BadRequest, Problem, internal_error, retry_after
 from shardkv.node.auth.node_tls import peer_certificate_names
 from shardkv.node.open_files import connection_limits, open_file_limit
 
@@ -89,16 +89,12 @@ _ABSOLUTE: Final = re.compile(rb"(https?)://([^/?]*)(/?)(.*)", re.IGNORECASE | r
 """An absolute-form request target, as clients send to proxies (RFC 9112, section 3.2.2)."""
 
 
-def _bad(detail: str) -> Problem:
-    return Problem(400, "bad-request", detail)
-
-
 def _too_many_connections(connections_max: int) -> Problem:
-    words = (
+    detail = (
         f"this node has reached its limit of {connections_max} connections; use another node "
         "or retry later"
     )
-    return Problem(503, "too-many-connections", words, retry_after())
+    return Problem(503, "too-many-connections", detail, retry_after())
 
 
 _RESET: Final = pack("ii", 1, 0)
@@ -158,7 +154,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_read_paused = self._is_write_paused = False
         self._arrived = 0  # Changes whenever the client has received more output.
         # When `_arrived` last changed; None if no output is pending.
-        self._taken_at: float | None = None
+        self._progress_at: float | None = None
 
     def _new_parser(self) -> HttpRequestParser:
         parser = HttpRequestParser(self)
@@ -396,11 +392,11 @@ class HttpConnection(asyncio.Protocol):
         self._lines.append((name, value))
         self._header_bytes += len(name) + len(value) + 4
         if self._header_bytes > HEADERS_BYTES_MAX or len(self._lines) > HEADERS_MAX:
-            words = (
+            detail = (
                 f"a request is limited to {HEADERS_MAX} headers and {HEADERS_BYTES_MAX} bytes "
                 "of headers"
             )
-            self._stop(Problem(431, "headers-too-long", words))
+            self._stop(Problem(431, "headers-too-long", detail))
         if name == b"transfer-encoding" and value.strip().lower() != b"chunked":
             # A proxy may have interpreted this header differently, and seen a different body.
             self._stop(
@@ -425,9 +421,9 @@ class HttpConnection(asyncio.Protocol):
         url = parse_url(self._url)
         if self._is_spare and url.path not in PROBE_PATHS:
             self._stop(_too_many_connections(self._state.connections_max))
-        keeps = version == "1.1" and self._parser.should_keep_alive() and not self._is_spare
+        keep_alive = version == "1.1" and self._parser.should_keep_alive() and not self._is_spare
         request = self._incoming = Request(
-            self, self._method.decode(), url.path, url.query or b"", headers, version, keeps
+            self, self._method.decode(), url.path, url.query or b"", headers, version, keep_alive
         )
         if b"expect" in headers.by_name and version == "1.1":  # RFC 9110, section 10.1.1
             request.expects_continue = b"100-continue" in map(
@@ -437,8 +433,8 @@ class HttpConnection(asyncio.Protocol):
         if len(self._requests) > 1:
             self._pause_reading()
             if len(self._requests) - 1 > PIPELINE_MAX:
-                words = f"a connection is limited to {PIPELINE_MAX} pipelined requests"
-                self._stop(Problem(503, "too-many-requests", words, retry_after()))
+                detail = f"a connection is limited to {PIPELINE_MAX} pipelined requests"
+                self._stop(Problem(503, "too-many-requests", detail, retry_after()))
         elif self._task is not None:
             self._wake()
         else:
@@ -470,7 +466,7 @@ class HttpConnection(asyncio.Protocol):
         the request again, without the offer.
         """
         if self._method == b"CONNECT":  # The parser treats it as an upgrade whatever its headers.
-            self._stop(_bad("CONNECT is not supported; this server is not a proxy"))
+            self._stop(BadRequest("CONNECT is not supported; this server is not a proxy"))
         start = b"%b %b HTTP/%b" % (self._method, self._url, version.encode())
         lines = [b":".join(line) for line in self._lines if line[0].strip() != b"upgrade"]
         self._declined_head = b"\r\n".join([start, *lines, b"\r\n"])
@@ -485,7 +481,7 @@ class HttpConnection(asyncio.Protocol):
         headers = Headers(self._lines)
         hosts = headers.values(b"host")
         if len(hosts) != 1 and (hosts or version == "1.1"):
-            self._stop(_bad("the request must have exactly one Host header"))
+            self._stop(BadRequest("the request must have exactly one Host header"))
         is_path = self._url.startswith(b"/")
         if not is_path and (absolute := _ABSOLUTE.fullmatch(self._url)):
             scheme, host, _, rest = absolute.groups()
@@ -497,14 +493,18 @@ class HttpConnection(asyncio.Protocol):
             is_path, self._url = True, b"/"
         if hosts and hosts[0] != self._valid_host:
             if not _HOST.fullmatch(hosts[0]):
-                self._stop(_bad("the Host header must be a host with an optional port"))
+                self._stop(BadRequest("the Host header must be a host with an optional port"))
             self._valid_host = hosts[0]
         if not is_path:
-            self._stop(_bad("the request target must be a path"))
+            self._stop(BadRequest("the request target must be a path"))
         if _HASH in self._url:  # Dropping the fragment would address a different key.
-            self._stop(_bad("the request target must not contain '#'; encode it as %23 in a key"))
+            self._stop(
+                BadRequest("the request target must not contain '#'; encode it as %23 in a key")
+            )
         if version == "1.0" and b"transfer-encoding" in headers.by_name:
-            self._stop(_bad("HTTP/1.0 does not support Transfer-Encoding; send a Content-Length"))
+            self._stop(
+                BadRequest("HTTP/1.0 does not support Transfer-Encoding; send a Content-Length")
+            )
         return headers
 
     # Rejecting requests
@@ -519,8 +519,10 @@ class HttpConnection(asyncio.Protocol):
             return  # `_stop` has already rejected the request.
         is_first = self._unread_bytes == len(data)  # Nothing in `data` was complete.
         if isinstance(error, HttpParserInvalidURLError):
-            words = "the URL must be ASCII; percent-encode other bytes (`curl -G --data-urlencode`)"
-            self._refuse(_bad(words))
+            detail = (
+                "the URL must be ASCII; percent-encode other bytes (`curl -G --data-urlencode`)"
+            )
+            self._refuse(BadRequest(detail))
         elif (
             isinstance(error, HttpParserInvalidMethodError)
             and is_first
@@ -528,7 +530,7 @@ class HttpConnection(asyncio.Protocol):
         ):
             self._refuse(Problem(501, "unknown-method", "unknown HTTP method"))
         else:
-            self._refuse(_bad("malformed HTTP/1.1 request"))
+            self._refuse(BadRequest("malformed HTTP/1.1 request"))
 
     def _refuse(self, problem: Problem) -> None:
         """Send a problem and close, after serving the requests that have arrived completely."""
@@ -580,9 +582,8 @@ class HttpConnection(asyncio.Protocol):
 
     def _on_headers_timeout(self) -> None:
         self._headers_timer = None
-        if (
-            self._is_read_paused
-        ):  # The server is busy with earlier requests; the client is not slow.
+        # If reading is paused, the server is busy with earlier requests; the client is not slow.
+        if self._is_read_paused:
             self._start_headers_timer()
             return
         self._refuse(
@@ -608,19 +609,19 @@ class HttpConnection(asyncio.Protocol):
             self.close()
         waiting = self._transport.get_write_buffer_size()
         if not waiting and not self._requests:
-            self._taken_at = None
+            self._progress_at = None
             return
         connection = socket_of(cast(asyncio.Transport, self._transport))
         sent = unacked_data(connection)
         if not waiting and sent is None:
-            self._taken_at = None
+            self._progress_at = None
             return
         arrived = -waiting if sent is None else sent.acked_bytes
-        if self._taken_at is None or arrived != self._arrived:
-            self._arrived, self._taken_at = arrived, now
+        if self._progress_at is None or arrived != self._arrived:
+            self._arrived, self._progress_at = arrived, now
             return
         is_silent = sent is not None and sent.pings >= UNANSWERED_PINGS_MIN
-        if now - self._taken_at >= (DEAD_CLIENT_SECONDS if is_silent else SEND_SECONDS):
+        if now - self._progress_at >= (DEAD_CLIENT_SECONDS if is_silent else SEND_SECONDS):
             # Reset the connection, or the kernel would keep buffering data that the client never
             # reads.
             if connection is not None:

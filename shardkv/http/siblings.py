@@ -16,6 +16,7 @@ from shardkv.http.requests import (
     decode_text,
     negotiate_media_type,
     parse_key,
+    parse_key_request,
     parse_query,
     parse_timeout,
 )
@@ -48,8 +49,7 @@ class SiblingHandlers:
 
     async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /copies/{key}`: return the key and its siblings."""
-        key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
-        negotiate_media_type(request.headers, JSON)
+        key, timeout = parse_key_request(request)
         found = await read_siblings(self._clerk(request.principal), key, timeout)
         own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
         copies = [

@@ -93,10 +93,10 @@ def operation(at: int, value: object) -> BatchOperation:
 
 def bytes_from_field(given: Mapping[str, Any], name: str) -> bytes:
     """Return the bytes in the field `name` or `name_base64`. Exactly one must be present."""
-    both = f"{name}_base64"
-    if (name in given) == (both in given):
-        raise BadRequest(f'exactly one of "{name}" and "{both}" is required')
-    data: bytes = given[name] if name in given else given[both]
+    encoded = f"{name}_base64"
+    if (name in given) == (encoded in given):
+        raise BadRequest(f'exactly one of "{name}" and "{encoded}" is required')
+    data: bytes = given[name] if name in given else given[encoded]
     return data
 
 
@@ -139,7 +139,7 @@ class TransactionHandlers:
     async def batch(self, request: RequestContext) -> Reply:
         """Handle `POST /batch`: write any set of keys atomically."""
         timeout = parse_timeout(parse_query(request.query, "timeout"))
-        name = parse_idempotency_key(request.headers)
+        idempotency = parse_idempotency_key(request.headers)
         negotiate_media_type(request.headers, JSON)
         expect_json(request.headers)
         operations = parse_batch(await request.body.read(BATCH_BODY_BYTES_MAX))
@@ -147,7 +147,9 @@ class TransactionHandlers:
         session = session_of(clerk, request.headers)
         deadline = Deadline(timeout)
         with session_token_on_errors(session):
-            once = None if name is None else await name.token(clerk, operations, timeout)
+            once = (
+                None if idempotency is None else await idempotency.token(clerk, operations, timeout)
+            )
             versions = await clerk.batch(
                 operations, session=session, once=once, timeout=deadline.remaining
             )
@@ -185,8 +187,8 @@ class TransactionHandlers:
         fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
         await request.principal.ensure_authorized()
-        shown = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
-        return json_reply({"keys": shown})
+        documents = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
+        return json_reply({"keys": documents})
 
 
 def _parse_checks(value: object, what: str) -> tuple[Checked, ...]:

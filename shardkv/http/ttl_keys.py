@@ -14,20 +14,16 @@ from typing import Final
 
 from shardkv.errors import InvalidArgument
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
-from shardkv.http.problems import BadRequest, Problem, problem_of
+from shardkv.http.problems import BadRequest, key_not_found, problem_of
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
-    JSON,
     RequestContext,
     expect_json,
     json_fields,
     json_integer,
     json_new_ttl,
-    negotiate_media_type,
     parse_json,
-    parse_key,
-    parse_query,
-    parse_timeout,
+    parse_key_request,
     read_json_request,
 )
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
@@ -35,9 +31,6 @@ from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
 from shardkv.types import Version
 from shardkv.util.text import quoted
-
-ABSENT: Final = "the key does not exist"
-
 
 RENEWED_MAX: Final = 1024
 """Maximum number of keys in one renewal."""
@@ -55,29 +48,29 @@ class TtlHandlers:
 
     async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
-        key, timeout = _parse_request(request)
+        key, timeout = parse_key_request(request)
         ttl_result = await self._clerk(request.principal).get_ttl(key, timeout=timeout)
         if not ttl_result.version:
-            raise Problem(404, "key-not-found", ABSENT)
+            raise key_not_found()
         return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
 
     async def put(self, request: RequestContext) -> Reply:
         """Set the key's TTL, replacing any existing TTL."""
-        key, timeout = _parse_request(request)
+        key, timeout = parse_key_request(request)
         expect_json(request.headers)
         fields = parse_json(
             await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl"
         )
         ttl: float = fields["ttl"]
         if not await self._clerk(request.principal).expire(key, ttl, timeout=timeout):
-            raise Problem(404, "key-not-found", ABSENT)
+            raise key_not_found()
         return _ttl_reply(ttl)
 
     async def delete(self, request: RequestContext) -> Reply:
         """Remove the key's TTL."""
-        key, timeout = _parse_request(request)
+        key, timeout = parse_key_request(request)
         if not await self._clerk(request.principal).persist(key, timeout=timeout):
-            raise Problem(404, "key-not-found", ABSENT)
+            raise key_not_found()
         return _ttl_reply(None)
 
     async def renew(self, request: RequestContext) -> Reply:
@@ -87,12 +80,6 @@ class TtlHandlers:
         keys: dict[bytes, Version] = fields["keys"]
         gone = frozenset(await self._clerk(request.principal).renew(keys, timeout=timeout))
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
-
-
-def _parse_request(request: RequestContext) -> tuple[bytes, float]:
-    key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
-    negotiate_media_type(request.headers, JSON)
-    return key, timeout
 
 
 def _ttl_reply(seconds: float | None) -> Reply:
