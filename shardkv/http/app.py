@@ -147,10 +147,6 @@ _LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "u
 """Kinds of routes whose responses can be long-running."""
 
 
-KEY_PATH_PREFIXES: Final = (b"/kv", b"/get", b"/count", b"/watch", b"/files", b"/usage", b"/hot")
-"""Prefixes of the paths whose responses reveal which keys exist."""
-
-
 class App:
     """A node's HTTP application, which implements `shardkv.http.message.Application`.
 
@@ -243,7 +239,7 @@ class App:
         principal = self._authenticator.principal_for(request, rule, path)
         body = Body(request, self._budget, principal.ensure_authorized)
         try:
-            self._check_request(request)
+            self._check_request(request, rule)
             if not methods:
                 raise no_such_path()
             if route is None:
@@ -291,7 +287,7 @@ class App:
         finally:
             body.close()
 
-    def _check_request(self, request: Request) -> None:
+    def _check_request(self, request: Request, rule: AccessRule | None) -> None:
         headers = request.headers
         is_uncertified = not request.connection.peer.is_certified
         if is_uncertified and request.path not in PROBE_PATHS and self._authenticator.is_open:
@@ -311,7 +307,7 @@ class App:
             check_same_origin(headers)
         else:
             check_not_embedded(headers)
-            if request.path.startswith(KEY_PATH_PREFIXES):
+            if rule is AccessRule.KEYS:  # The response reveals which keys exist.
                 check_known_page(headers)
 
 

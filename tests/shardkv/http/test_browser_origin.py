@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.access.rules import AccessRule
 from shardkv.http.browser_origin import is_local_command_line
 from shardkv.http.message import Headers
+from shardkv.http.routes import ROUTES
 from tests.support.http import HttpClient, World, with_world
 
 BROWSER = {
@@ -36,6 +38,23 @@ def test_cross_origin_page_cannot_read_or_write_over_plain_http(
         assert (await http.get("/get?key=there")).body == b"v"
 
     with_world(tmp_path, story, any_host=True, get_writes=True)
+
+
+def test_every_key_route_rejects_an_unknown_page(tmp_path: Path) -> None:
+    routes = [one for one in ROUTES if one.rule is AccessRule.KEYS or one.tag in ("keys", "files")]
+    assert routes
+
+    async def story(world: World) -> None:
+        served = []
+        for route in routes:
+            path = route.path.replace("{key}", "k")
+            for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
+                answer = await world.http.ask(method, path, headers=BROWSER)
+                if answer.status != 403 or (method != "HEAD" and answer.problem != "unknown-page"):
+                    served.append(f"{method} {path}")
+        assert served == []
+
+    with_world(tmp_path, story, any_host=True)
 
 
 def test_same_origin_page_and_non_browser_clients_are_served(tmp_path: Path) -> None:
