@@ -113,7 +113,6 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BALANCE: Rpc(AccessRule.USER, Startup.DEFERRED),
     feature_levels.FORMAT_QUERY: Rpc(AccessRule.USER, Startup.DEFERRED),
     events.EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
-    events.RECENT_EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     load_history.LOAD_HISTORY: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     admin.STORAGE: Rpc(AccessRule.USER, Startup.ANSWERED),
     # Monitoring that reveals keys or paths
@@ -136,6 +135,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT_NODES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    events.RECENT_EVENTS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     # Disk space
     compaction.COMPACT: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing

@@ -17,9 +17,12 @@ from shardkv.access.rpc_table import (
     Startup,
 )
 from shardkv.datadir import node_directory
+from shardkv.node.auth.rpc_authorizer import RestrictedCalls
 from shardkv.process.node import Node
+from shardkv.protocol.events import EVENTS, RECENT_EVENTS
 from shardkv.settings import sources
 from tests.support.ports import free_base_port
+from tests.support.users import WATCHER
 
 RECORDED = """\
 access.callers       OPERATE  ANSWERED
@@ -39,7 +42,7 @@ admin.health         USER     DEFERRED
 admin.homes          OPERATE  ANSWERED
 admin.load           USER     ANSWERED
 admin.locks          OPERATE  ANSWERED
-admin.news           USER     UNREGISTERED
+admin.news           OPERATE  UNREGISTERED
 admin.past           USER     UNREGISTERED
 admin.silent         OPERATE  DEFERRED
 admin.speaks         USER     DEFERRED
@@ -106,6 +109,18 @@ def test_every_rpc_has_its_recorded_policy() -> None:
 
 def test_the_audit_log_can_decode_every_audited_request() -> None:
     assert {name for name, rpc in RPCS.items() if rpc.request is not None} == AUDITED - {CHANGE}
+
+
+def test_a_user_may_read_the_event_log_but_not_write_to_it() -> None:
+    async def handler(_: bytes) -> bytes:
+        return b""
+
+    calls = RestrictedCalls(WATCHER, 2, lambda: None, lambda _: None)
+
+    assert calls.authorize_call(EVENTS, b"", handler) is handler
+    with pytest.raises(Refused) as refusal:
+        calls.authorize_call(RECENT_EVENTS, b"", handler)
+    assert refusal.value.code == "PERMISSION_DENIED"
 
 
 def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
