@@ -549,8 +549,12 @@ STATUS: Final[Spec] = {"responses": {**json_response("Status", "The node's statu
 HEALTH: Final[Spec] = {
     "responses": {
         **json_response("Health", "The node is ready."),
-        **json_response("Health", "The node is not ready; see `reasons`.", 503),
         **problems(),
+        "503": {
+            "description": "The node is not ready; see `reasons`. The body is a problem document "
+            "instead if the node cannot authenticate the request yet.",
+            "content": {JSON: {"schema": schema("Health")}, **problems()["503"]["content"]},
+        },
     }
 }
 ALIVE: Final[Spec] = {"responses": {**text_response("The process is running."), **problems()}}

@@ -81,6 +81,24 @@ def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
+@pytest.mark.parametrize("path", ["/health", "/readyz"])
+def test_openapi_document_describes_a_node_that_is_not_ready(tmp_path: Path, path: str) -> None:
+    async def story(world: World) -> None:
+        document = (await world.http.get("/openapi.json")).json()
+        content = document["paths"][path]["get"]["responses"]["503"]["content"]
+        world.fronts[0].state = "starting"
+
+        answer = await world.http.get(path)
+
+        assert (answer.status, answer.headers["content-type"]) == (503, "application/json")
+        assert {kind: references(body) for kind, body in content.items()} == {
+            "application/json": ["#/components/schemas/Health"],
+            "application/problem+json": ["#/components/schemas/Problem"],
+        }
+
+    with_world(tmp_path, story)
+
+
 def references(value: Any) -> list[str]:
     if isinstance(value, dict):
         own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
