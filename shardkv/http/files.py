@@ -22,7 +22,7 @@ from shardkv.http.conditions import (
     if_range_matches,
     parse_condition,
 )
-from shardkv.http.idempotency_key import parse_idempotency_key
+from shardkv.http.idempotency_key import Deadline, parse_idempotency_key
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import bytes_field
 from shardkv.http.message import ClientGone
@@ -138,24 +138,32 @@ class FileHandlers:
         _check_not_form(request.headers)
         clerk = self._clerk(request.principal)
 
-        async def allowed() -> Version:
+        async def allowed(timeout: float) -> Version:
             """Check the preconditions, and return the key version at which they hold.
 
             Raises:
                 RequestNameReused: A request with this idempotency key was already applied.
             """
-            if once is not None and await clerk.files.noted(key, once, seconds) is not None:
+            if once is not None and await clerk.files.noted(key, once, timeout) is not None:
                 raise RequestNameReused
-            state, version = await _current_state(clerk, key, seconds)
+            state, version = await _current_state(clerk, key, timeout)
             _check_preconditions(condition, state)
             return version
+
+        deadline: Deadline | None = None
+
+        async def on_conflict() -> Version:
+            """Check again. The timeout starts at the first conflict, as an upload may be slow."""
+            nonlocal deadline
+            deadline = deadline or Deadline(seconds)
+            return await allowed(deadline.remaining)
 
         if_version: Version | None = None
         if condition is not UNCONDITIONAL or once is not None:
             # Check before receiving the body. If the key changes during the upload, the check is
             # repeated.
             try:
-                if_version = await allowed()
+                if_version = await allowed(seconds)
             except RequestNameReused:
                 assert once is not None, "only a request with an idempotency key can reuse one"
                 written = await _digest_of_body(request.body.pieces())
@@ -164,7 +172,7 @@ class FileHandlers:
             if_version = None
         opening = clerk.files.open(key, "wb", if_version=if_version, timeout=seconds)
         async with self._uploads.acquire(opening) as out:
-            out.otherwise, out.expect = allowed, request.principal.ensure_authorized
+            out.otherwise, out.expect = on_conflict, request.principal.ensure_authorized
             if once is not None:
                 out.named(once)
             async for piece in request.body.pieces():
@@ -179,17 +187,17 @@ class FileHandlers:
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /files/{key}`."""
-        key, seconds = parse_key(request.rest), _step_timeout(request)
+        key, deadline = parse_key(request.rest), Deadline(_step_timeout(request))
         condition = parse_condition(request.headers)
         clerk = self._clerk(request.principal)
         while True:
-            state, version = await _current_state(clerk, key, seconds)
+            state, version = await _current_state(clerk, key, deadline.remaining)
             # This takes precedence over preconditions (RFC 9110, section 13.2.1).
             if not state.tags:
                 raise NoSuchFile(key) if state.is_free else NotAFile(key)
             _check_preconditions(condition, state)
             try:
-                await clerk.delete(key, if_version=version, timeout=seconds)
+                await clerk.delete(key, if_version=version, timeout=deadline.remaining)
             except VersionMismatch:
                 continue  # The key was written concurrently, so check it again.
             return Reply(204)

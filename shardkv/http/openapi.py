@@ -669,7 +669,8 @@ _CONTENT: Final[Spec] = {OCTETS: _BYTES}
 _ETAG: Final[Spec] = {"ETag": {"description": "A digest of the content.", "schema": STRING}}
 _STEP: Final[Spec] = {
     **TIMEOUT,
-    "description": "Timeout in seconds for each 512 KiB (default: 60).",
+    "description": "Timeout in seconds for each 512 KiB, and for retrying after conflicts with "
+    "other writes (default: 60).",
 }
 _IF_MATCH: Final = in_header(
     "If-Match", "Require the file to have one of these ETags, or to exist (`*`)."

@@ -4,9 +4,11 @@ import asyncio
 import random
 from email.utils import formatdate, parsedate_to_datetime
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
+from shardkv.errors import VersionMismatch
 from shardkv.http.files import parse_range
 from shardkv.http.message import Headers
 from shardkv.http.problems import Problem
@@ -202,5 +204,60 @@ def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
 
         assert sorted(reply.status for reply in replies) == [200] * 2 + [429] * 4
         assert (await world.http.get("/files/f")).body == DATA
+
+    with_world(tmp_path, story)
+
+
+@pytest.mark.parametrize("pause", [0.001, 0.05])
+@pytest.mark.parametrize(
+    ("method", "path", "size", "write"),
+    [
+        ("DELETE", "/files/f", 0, "delete"),
+        ("PUT", "/files/f", 1, "put_with_ttl_format"),
+        ("PUT", "/files/f", 600_000, "txn"),
+        ("DELETE", "/kv/f", 0, "delete"),
+        ("PUT", "/kv/f", 1, "put"),
+    ],
+)
+def test_conflicts_are_retried_only_until_the_timeout(
+    tmp_path: Path, method: str, path: str, size: int, write: str, pause: float
+) -> None:
+    async def conflict(*_: object, **__: object) -> NoReturn:
+        await asyncio.sleep(pause)
+        raise VersionMismatch(1)
+
+    async def story(world: World) -> None:
+        await world.http.ask("PUT", "/files/f", b"old")
+        headers = {"if-match": "*", "content-type": "application/octet-stream"}
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(world.fronts[0].clerk, write, conflict)
+            async with asyncio.timeout(3):
+                answer = await world.http.ask(method, f"{path}?timeout=1", DATA[:size], headers)
+
+        assert (answer.status, answer.problem) == (503, "unavailable")
+        assert loop.time() - started >= 1
+        assert (await world.http.get("/files/f")).body == b"old"
+
+    with_world(tmp_path, story)
+
+
+def test_an_upload_that_outlasts_the_timeout_still_retries_a_conflict(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.http.ask("PUT", "/files/f", b"old")
+        clerk = world.fronts[0].clerk
+
+        async def late_conflict(*_: object, **__: object) -> NoReturn:
+            del clerk.txn
+            await asyncio.sleep(2)
+            raise VersionMismatch(1)
+
+        vars(clerk)["txn"] = late_conflict
+        answer = await world.http.ask("PUT", "/files/f?timeout=1", DATA, {"if-match": "*"})
+
+        assert answer.status == 200
+        assert "txn" not in vars(clerk), "the conflict must have happened"
 
     with_world(tmp_path, story)
