@@ -64,6 +64,7 @@ from shardkv.errors import (
     RequestNameReused,
     ShardKVError,
     TooStale,
+    Unavailable,
     VersionMismatch,
 )
 from shardkv.file_errors import (
@@ -275,13 +276,14 @@ class Files:
             NotAFile: The key holds a plain value.
         """
         name = encode_key(key)
-        while True:
+        for _ in self._store.retry_policy(timeout).attempts():
             info, _ = await self._read_head(name, timeout)
             try:
                 await self._store.delete(name, if_version=RowVersion(info.version), timeout=timeout)
             except VersionMismatch:
                 continue  # The key was rewritten meanwhile, so check that it is still a file.
             return
+        raise Unavailable("timed out deleting a file that kept being replaced: nothing was done")
 
     async def noted(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None

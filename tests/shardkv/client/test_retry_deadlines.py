@@ -10,6 +10,7 @@ import pytest
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
+from shardkv.client.recipes.files import Files
 from shardkv.errors import Unavailable
 from simulator.cluster import SimCluster
 
@@ -105,5 +106,28 @@ def test_cache_miss_times_out_while_it_waits_for_another_callers_read(
 
             may_read.set()
             assert await first == b"v"
+
+    run(main(), seed=1)
+
+
+def test_file_delete_times_out_if_the_file_is_always_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        async with two_clients() as (kv, other):
+            delete = kv.delete
+
+            async def replace() -> None:
+                async with Files(other, lambda: 0, other.rng).open("f", "wb") as file:
+                    await file.write(b"v")
+
+            async def after_a_replacement(*arguments: Any, **options: Any) -> Any:
+                await replace()
+                return await delete(*arguments, **options)
+
+            await replace()
+            monkeypatch.setattr(kv, "delete", after_a_replacement)
+            async with times_out("kept being replaced"):
+                await kv.files.delete("f", timeout=TIMEOUT)
 
     run(main(), seed=1)

@@ -17,6 +17,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.client.recipes import files as client
 from shardkv.client.recipes.files import FileReader, Files
+from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, VersionMismatch
 from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
@@ -58,6 +59,9 @@ class Keys:
         self.version = 0
         self.config: Any = SimpleNamespace(owner=lambda shard: shard % 2)
         self.loop = asyncio.get_running_loop()
+
+    def retry_policy(self, timeout: float | None) -> RetryPolicy:
+        return RetryPolicy(self.loop.time, self.loop.time() + (timeout or 10), self.rng)
 
     def now(self, key: bytes) -> Row:
         life = self.lives.get(key)
