@@ -223,8 +223,12 @@ class _Replacement(Output):
             if not os.access(target, os.W_OK):  # even if the directory would allow a rename
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(target))
         self._temp_path: Path | None = target.with_name(PARTIAL + secrets.token_hex(6))
+        # The file stays private until it has the old file's owner and group, which may be never.
+        mode = 0o666 if self._old is None else self._old.st_mode & 0o600
         try:
-            self._file: IO[bytes] = self._temp_path.open("x+b")
+            self._file: IO[bytes] = open(  # noqa: SIM115  (`discard` closes it)
+                self._temp_path, "x+b", opener=lambda path, flags: os.open(path, flags, mode)
+            )
         except OSError as error:
             if self._old is None:
                 error.filename = str(target)  # The user has never seen the temporary name.
@@ -238,8 +242,10 @@ class _Replacement(Output):
         if self._temp_path is None:
             return False
         try:
-            if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):
+            new = self._temp_path.stat()  # It may have inherited its directory's group and ACL.
+            if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
                 os.chown(self._temp_path, old.st_uid, old.st_gid)
+            portable.remove_acl(self._temp_path)
             shutil.copystat(self._target, self._temp_path)
             os.utime(self._temp_path)
         except OSError:

@@ -72,6 +72,16 @@ def allocate(descriptor: int, size: int) -> None:
         end += os.pwrite(descriptor, bytes(min(size - end, _ZEROS_BYTES)), end)
 
 
+def remove_acl(path: Path) -> None:
+    """Remove a file's POSIX access control list, if it has one."""
+    if hasattr(os, "removexattr"):
+        try:
+            os.removexattr(path, "system.posix_acl_access")
+        except OSError as error:
+            if error.errno not in {*_UNSUPPORTED, errno.ENODATA}:
+                raise
+
+
 def wait_writable(descriptor: int, seconds: float) -> bool:
     """Wait at most `seconds` for a descriptor to accept data; return whether it does."""
     if hasattr(select, "poll"):  # eventlet removes it; `select` only accepts low descriptors

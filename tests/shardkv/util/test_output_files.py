@@ -1,9 +1,11 @@
 """Tests that output paths are written the same way as by `cp`, `curl -o` and `>`."""
 
 import os
+import struct
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -119,3 +121,67 @@ def test_a_dash_is_standard_output_and_a_directory_is_no_stream(tmp_path: Path) 
     assert descriptor_of("-") == descriptor_of("/dev/stdout") == 1
     assert descriptor_of(tmp_path / "-") is None
     assert is_stream("-") and not is_stream(tmp_path)
+
+
+def other_group() -> int:
+    """Return a group, other than its own, that this process may assign to a file."""
+    groups = {os.getegid() + 1} if os.geteuid() == 0 else set(os.getgroups()) - {os.getegid()}
+    if not groups:
+        pytest.skip("the user has only one group")
+    return min(groups)
+
+
+@pytest.mark.parametrize("mode", [0o660, 0o600, 0o200], ids=oct)
+def test_temporary_file_is_private_until_it_has_the_owner_of_its_target(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int
+) -> None:
+    path = tmp_path / "f"
+    path.touch()
+    path.chmod(mode)
+    os.chown(path, -1, other_group())
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError))
+
+    with open_output(path) as out:
+        out.write(NEW)
+        (partial,) = tmp_path.glob(".partial-*")
+        assert partial.stat().st_mode & 0o777 == mode & 0o600
+
+    assert (path.stat().st_size, path.stat().st_mode & 0o777) == (len(NEW), mode)
+
+
+def test_replacement_does_not_inherit_the_group_of_its_directory(tmp_path: Path) -> None:
+    path = tmp_path / "f"
+    path.touch()
+    group = path.stat().st_gid
+    os.chown(tmp_path, -1, other_group())
+    tmp_path.chmod(0o2700)
+
+    write(path)
+
+    assert path.stat().st_gid == group
+
+
+@pytest.mark.skipif(not hasattr(os, "setxattr"), reason="needs the ACLs of Linux")
+def test_replacement_does_not_inherit_the_acl_of_its_directory(tmp_path: Path) -> None:
+    path = tmp_path / "f"
+    path.touch()
+    path.chmod(0o640)
+    # The tag, permissions and ID of the owner, another user, the group, the mask and all others.
+    entries = [(1, 7, -1), (2, 4, 12345), (4, 0, -1), (16, 7, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_default", acl)
+    except OSError as error:
+        pytest.skip(f"the file system has no ACLs: {error}")
+
+    write(path)
+
+    assert "system.posix_acl_access" not in os.listxattr(path)
+
+
+def test_new_file_gets_the_default_mode(tmp_path: Path) -> None:
+    (tmp_path / "usual").touch()
+
+    write(tmp_path / "f")
+
+    assert (tmp_path / "f").stat().st_mode == (tmp_path / "usual").stat().st_mode
