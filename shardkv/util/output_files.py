@@ -135,7 +135,7 @@ class _Stream(Output):
 
     def __init__(self, target: Path | int) -> None:
         self._target = target
-        self._handle = -1
+        self._handle = target if isinstance(target, int) else -1
         self._piece_bytes = 0
         self._buffer = bytearray()
         self._lock = threading.Lock()  # held while the descriptor is being used or closed
@@ -173,16 +173,18 @@ class _Stream(Output):
 
     def _ensure_open(self) -> int:
         """Open the destination on first use, and return its descriptor."""
-        if self._piece_bytes:
-            self._raise_if_discarded()
-            return self._handle
-        handle = self._target if isinstance(self._target, int) else self._open_target(self._target)
+        self._raise_if_discarded()
+        if self._handle < 0 and isinstance(self._target, Path):
+            self._handle = self._open_target(self._target)
+            if self._discarded:  # by another thread, which found nothing to close
+                self.discard()
         with self._lock:
-            self._handle = handle
-        is_regular = stat.S_ISREG(os.fstat(handle).st_mode)
-        # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
-        self._piece_bytes = BUFFER_BYTES if is_regular else select.PIPE_BUF
-        return handle
+            self._raise_if_discarded()
+            if not self._piece_bytes:
+                is_regular = stat.S_ISREG(os.fstat(self._handle).st_mode)
+                # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
+                self._piece_bytes = BUFFER_BYTES if is_regular else select.PIPE_BUF
+            return self._handle
 
     def _open_target(self, target: Path) -> int:
         mode = target.stat().st_mode

@@ -185,3 +185,37 @@ def test_new_file_gets_the_default_mode(tmp_path: Path) -> None:
     write(tmp_path / "f")
 
     assert (tmp_path / "f").stat().st_mode == (tmp_path / "usual").stat().st_mode
+
+
+def test_discard_before_the_first_write_closes_the_descriptor() -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    out = open_output(f"/dev/fd/{writing}")
+    os.close(writing)
+
+    out.discard()
+
+    assert os.read(reading, 1) == b""
+    with pytest.raises(BrokenPipeError):
+        out.finish()
+    os.close(reading)
+
+
+def test_discard_during_the_open_closes_the_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    reading = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
+    out, real_open = open_output(tmp_path / "pipe"), os.open
+
+    def discard_and_open(path: Path, flags: int) -> int:
+        out.discard()
+        return real_open(path, flags)
+
+    out.write(b"x")
+    with monkeypatch.context() as patch, pytest.raises(BrokenPipeError):
+        patch.setattr(os, "open", discard_and_open)
+        out.finish()
+
+    assert os.read(reading, 1) == b""
+    os.close(reading)
