@@ -23,17 +23,23 @@ _TIMER_SLACK_SECONDS: Final = 0.01
 
 def is_monkey_patched() -> bool:
     """Return whether gevent or eventlet has patched a standard module that this package needs."""
-    if (gevent := sys.modules.get("gevent.monkey")) is not None:
-        return any(map(gevent.is_module_patched, _PATCHED_MODULES))
-    if (eventlet := sys.modules.get("eventlet.patcher")) is not None:
-        return any(map(eventlet.is_monkey_patched, _PATCHED_MODULES))
-    return False
+    return _patched_by_gevent() or _patched_by_eventlet()
+
+
+def _patched_by_gevent() -> bool:
+    gevent = sys.modules.get("gevent.monkey")
+    return gevent is not None and any(map(gevent.is_module_patched, _PATCHED_MODULES))
+
+
+def _patched_by_eventlet() -> bool:
+    eventlet = sys.modules.get("eventlet.patcher")
+    return eventlet is not None and any(map(eventlet.is_monkey_patched, _PATCHED_MODULES))
 
 
 def _original(module: str, name: str) -> Any:
     """Return a module's attribute as it was before monkey patching."""
-    if (gevent := sys.modules.get("gevent.monkey")) is not None:
-        return gevent.get_original(module, name)
+    if _patched_by_gevent():
+        return sys.modules["gevent.monkey"].get_original(module, name)
     return getattr(sys.modules["eventlet.patcher"].original(module), name)
 
 
