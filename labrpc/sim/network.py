@@ -614,10 +614,13 @@ class SimChannel:
 
     async def drained(self) -> None:
         """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
-        while self._source.alive and self.queued_bytes * 2 >= CHANNEL_QUEUED_BYTES_MAX:
+        while self._source.alive and not self._is_drained():
             future: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append(future)
             await future
+
+    def _is_drained(self) -> bool:
+        return not self.queued_bytes or self.queued_bytes * 2 < self._link.faults.queue_bytes_max
 
     def reset(self) -> None:
         """Break the connection, and drop frames until it has been reestablished."""
@@ -636,7 +639,7 @@ class SimChannel:
     ) -> None:
         if epoch == self._epoch:
             self.queued_bytes -= len(frame)
-            if self._waiting and self.queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX:
+            if self._waiting and self._is_drained():
                 self._wake()
             self._depart(frame, target, departs)
 
