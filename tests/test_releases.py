@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.version import __version__
 from tests.support.versions import RELEASES, version_of
 
 ROOT = Path(__file__).parents[1]
@@ -25,6 +26,14 @@ def test_a_release_is_the_full_hash_of_a_commit_with_that_version(
     project = tomllib.loads(subprocess.check_output(command, cwd=ROOT, text=True))["project"]
 
     assert project["version"] == version.partition("+")[0]
+
+
+def test_the_changelog_has_one_section_for_each_release_and_one_for_this_version() -> None:
+    """A change that is listed under no version, or under a released one, misleads operators."""
+    sections = re.findall(r"(?m)^## (.+)$", (ROOT / "CHANGELOG.md").read_text())
+    released = [version for version in reversed(RELEASES) if "+" not in version]
+
+    assert sections == list(dict.fromkeys([__version__, *released]))
 
 
 @pytest.mark.parametrize(

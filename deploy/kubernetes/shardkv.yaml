@@ -10,7 +10,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/component: node
 spec:
   maxUnavailable: 1
@@ -29,7 +29,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/component: node
 automountServiceAccountToken: false
 ---
@@ -42,7 +42,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/component: node
 spec:
   clusterIP: None
@@ -71,7 +71,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/component: node
 spec:
   type: ClusterIP
@@ -99,7 +99,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/component: node
 spec:
   serviceName: shardkv-nodes
@@ -123,7 +123,7 @@ spec:
       labels:
         app.kubernetes.io/name: shardkv
         app.kubernetes.io/instance: shardkv
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/component: node
     spec:
       serviceAccountName: shardkv
@@ -147,7 +147,7 @@ spec:
                   app.kubernetes.io/instance: shardkv
       containers:
         - name: node
-          image: "shardkv:0.5.0"
+          image: "shardkv:0.6.0"
           imagePullPolicy: IfNotPresent
           args: [auto]
           env:

@@ -352,7 +352,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         balance={
             "type": ["object", "null"],
             "description": "How even the nodes are. Null if the controller has no leader, or "
-            "its leader runs 0.5.0 or older.",
+            "its leader runs 0.4.0 or older.",
             "required": ["enabled", "peaks", "notes"],
             "properties": {
                 "enabled": {"type": "boolean", "description": "Whether rebalancing is on."},

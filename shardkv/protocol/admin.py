@@ -560,7 +560,7 @@ class NodeHealth(NamedTuple):
 
 
 BALANCE: Final = "admin.balance"
-"""The RPC that returns a `BalanceReport`. Versions up to 0.5.0 lack it."""
+"""The RPC that returns a `BalanceReport`. Versions up to 0.4.0 lack it."""
 
 
 class Peak(NamedTuple):

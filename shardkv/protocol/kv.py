@@ -22,7 +22,7 @@ result     [code, fact, ...] | [200, version, value or nil] | [101 to 105]
 =========  ===================================================================
 
 A reply names the leader if an operation must be retried there. A successful reply to a single read
-names it if it is saturated, and the client may then read from followers. Clients up to 0.5.0 ignore
+names it if it is saturated, and the client may then read from followers. Clients up to 0.4.0 ignore
 the field in a successful reply. Nodes up to 0.2.0 always set it, which is harmless.
 
 The type and range of every field are checked on decoding. Invalid data raises `BadFrame`, which

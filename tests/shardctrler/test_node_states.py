@@ -174,7 +174,7 @@ class Rows(dict):
     put = dict.__setitem__
     def put_lazy(self, key, row):
         self[key] = row.encode()
-    put_late = put_lazy  # the name in releases up to 0.5.0
+    put_late = put_lazy  # the name in releases up to 0.4.0
     def delete(self, key):
         self.pop(key, None)
     def range(self, low, high, *rest, **more):

@@ -40,12 +40,15 @@ EARLY_0_4 = "72200ff4285728dcd9bdbe30f4a5c7d3e832cab2"
 """An earlier commit that reports 0.4.0, without large transactions and segmented collections."""
 RELEASE_0_4 = "dbe07f593dbd9caeff24d5a9d98f1f1d7dd15f94"
 """0.4.0, the first release with node states, large transactions and segmented collections."""
+RELEASE_0_5 = "3f51a0982ca0f9e1c2589a04b3e99de9541d5fda"
+"""0.5.0, the first release with automatic rebalancing."""
 RELEASES = {
     "0.1.0": FIRST,
     "0.2.0": BEFORE_USERS,
     "0.3.0": RELEASE_0_3,
     "0.4.0+early": EARLY_0_4,
     "0.4.0": RELEASE_0_4,
+    "0.5.0": RELEASE_0_5,
 }
 """The commit of each released version. A `+` suffix tells commits of one version apart."""
 

@@ -1,7 +1,7 @@
-"""Tests a rolling upgrade from 0.4.0, with large transactions and segmented Redis collections.
+"""Tests rolling upgrades with large transactions and segmented Redis collections.
 
-The nodes and a gateway of 0.4.0 store the data. A real Redis server receives the same commands and
-serves as the model.
+The nodes and a gateway of a release store the data. A real Redis server receives the same commands
+and serves as the model.
 """
 
 from contextlib import ExitStack
@@ -14,7 +14,7 @@ from tests.support.processes import running, wait_for
 from tests.support.redis_gateways import gateway
 from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all
 from tests.support.redis_wire import real_server
-from tests.support.versions import RELEASE_0_4, version_of
+from tests.support.versions import RELEASES, version_of
 
 pytestmark = pytest.mark.release
 KEYS = [f"bulk/{number:05}" for number in range(2 * limits.TRANSACTION_OPERATIONS_MAX)]
@@ -37,8 +37,11 @@ def large_transaction(value: str) -> list[Command]:
     return [("MSET", *[word for key in KEYS for word in (key, value * 1_000)])]
 
 
-def test_data_of_0_4_stays_whole_and_writable_during_and_after_an_upgrade(tmp_path: Path) -> None:
-    old_program = version_of(RELEASE_0_4, tmp_path / "old")
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
+    release: str, tmp_path: Path
+) -> None:
+    old_program = version_of(RELEASES[release], tmp_path / "old")
     (tmp_path / "real").mkdir()
     everything = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
     with ExitStack() as stack:
@@ -47,7 +50,7 @@ def test_data_of_0_4_stays_whole_and_writable_during_and_after_an_upgrade(tmp_pa
         settings = {"PYTHONPATH": old_program[-1]}
         cluster = stack.enter_context(running(tmp_path / "cluster", groups=2, settings=settings))
         del cluster.settings["PYTHONPATH"]
-        assert b"0.4.0" in cluster.cli("status", "--json").out
+        assert release.encode() in cluster.cli("status", "--json").out
         old = stack.enter_context(connected(stack.enter_context(gateway(cluster, old_program))))
         compare(old, real, large_transaction("a"))
         for kind in READ_ALL:
@@ -66,7 +69,7 @@ def test_data_of_0_4_stays_whole_and_writable_during_and_after_an_upgrade(tmp_pa
             for kind in READ_ALL:
                 compare(writer, real, grow(kind, range(600 * step, 600 * step + 200)))
             compare(reader, real, everything)
-        assert b"0.4.0" not in cluster.cli("status", "--json").out
+        assert release.encode() not in cluster.cli("status", "--json").out
 
         compare(new, real, [("DEL", *READ_ALL)])
         wait_for(lambda: not cluster.cli("list", "{").out, "the removal of the segments")
