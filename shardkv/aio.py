@@ -15,6 +15,7 @@ await kv.aclose()
 ```
 """
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -102,6 +103,8 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
     def __init__(self, whole: AbstractAsyncContextManager[Clerk]) -> None:
         self._manager = whole
+        self._is_open = False
+        self._closing = asyncio.Lock()  # A second closer waits until the first has finished.
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
@@ -115,15 +118,13 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
     def __await__(self) -> Generator[Any, Any, Clerk]:
         """Open and return the store, which stays open until `aclose` is called."""
-        return self._open().__await__()
-
-    async def _open(self) -> Clerk:
-        clerk = await self._manager.__aenter__()
-        clerk.closes_with(partial(self._manager.__aexit__, None, None, None))
-        return clerk
+        return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Clerk:
-        return await self._manager.__aenter__()
+        clerk = await self._manager.__aenter__()
+        self._is_open = True
+        clerk.closes_with(partial(self.__aexit__, None, None, None))
+        return clerk
 
     async def __aexit__(
         self,
@@ -131,7 +132,11 @@ class Opening(AbstractAsyncContextManager[Clerk]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        return await self._manager.__aexit__(kind, error, trace)
+        async with self._closing:
+            if not self._is_open:
+                return None
+            self._is_open = False
+            return await self._manager.__aexit__(kind, error, trace)
 
 
 def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk]:
@@ -329,7 +334,7 @@ async def connected(
     )
 
     async def close() -> None:
-        await clerk.close()
+        await clerk.stop()
         await controller.close()
         await transport.close()
 

@@ -38,7 +38,7 @@ _FILE_READER: Final = ("info", "size", "read", "seek", "tell", "close")
 
 MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     "shardkv.Store": (*_STORE, "compact", "close"),
-    "shardkv.aio.Store": (*_STORE, "compact", "aclose"),
+    "shardkv.aio.Store": (*_STORE, "compact", "aclose", "close"),
     "shardkv.aio.Opening": (),
     "shardkv.Transaction": ("get", "put"),
     "shardkv.aio.Transaction": ("get", "put"),

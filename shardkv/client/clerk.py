@@ -260,18 +260,30 @@ class Clerk:
         return await self._compact(timeout)
 
     def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
-        """Register a callback that `aclose` runs to close the resources that own this client."""
+        """Register a callback that `close` runs to close the resources that own this client.
+
+        The callback must be idempotent, and must call `stop` instead of `close`.
+        """
         self._close_owner = whole
 
     async def aclose(self) -> None:
-        """Cancel pending operations and close the store. Further calls have no effect."""
-        close_owner, self._close_owner = self._close_owner, None
-        if close_owner is not None:
-            await close_owner()
+        """Cancel pending operations and close the store. Further calls have no effect.
+
+        When this returns, the connections are closed and an embedded store's directory is released.
+        """
         await self.close()
 
     async def close(self) -> None:
-        """Fail pending operations as if they had timed out, and stop the client's tasks."""
+        """Close the store. This is the same as `aclose`."""
+        if self._close_owner is not None:
+            await self._close_owner()
+        await self.stop()
+
+    async def stop(self) -> None:
+        """Fail pending operations as if they had timed out, and stop the client's tasks.
+
+        The resources that own this client stay open.
+        """
         ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
         for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
             if client is not None:

@@ -285,7 +285,7 @@ async def _start_node(
     clerk = failures.clerk = Clerk(
         transport, assembly.client, rng=rng, timeout=timeout, cluster=storage.identity.cluster
     )
-    closing.push_async_callback(clerk.close)
+    closing.push_async_callback(clerk.stop)
     closing.push_async_callback(failures.wait_closed)
     return clerk
 
@@ -312,7 +312,7 @@ class _StorageFailureHandler:
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:
-            self._closing.append(self._loop.create_task(self.clerk.close()))
+            self._closing.append(self._loop.create_task(self.clerk.stop()))
 
     async def wait_closed(self) -> None:
         """Wait until the shutdown started by `on_failure` has finished."""
