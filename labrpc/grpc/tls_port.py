@@ -13,12 +13,15 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from labrpc.limits import HANDSHAKE_SECONDS
 
 HANDSHAKE_GAP_TURNS: Final = 3
 """Number of event loop iterations between the starts of two handshakes."""
+SILENT_SECONDS: Final = 0.5
+"""Time after which a connection that has sent nothing gives way to a new one at the limit."""
 
 log = logging.getLogger(__name__)
 
@@ -28,8 +31,8 @@ class TlsPort:
 
     Args:
         protocol_factory: Creates a connection's protocol, which is notified after the handshake.
-        handshakes_max: The limit on connections that have not completed their handshake. Further
-            connections are closed immediately.
+        handshakes_max: The limit on connections that have not completed their handshake. A further
+            connection replaces one that has been silent for `SILENT_SECONDS`, or is closed.
     """
 
     def __init__(
@@ -43,6 +46,8 @@ class TlsPort:
         self._handshakes_max = handshakes_max
         self._sockets: list[socket.socket] = []
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._owned: set[socket.socket] = set()  # accepted, and not yet given to the event loop
+        self._silent: dict[socket.socket, tuple[asyncio.Task[None], float]] = {}  # oldest first
         self._handshake_lock = asyncio.Lock()
         self._connect = asyncio.get_running_loop().connect_accepted_socket
         self.handshakes = 0
@@ -68,16 +73,17 @@ class TlsPort:
             self._spawn(self._accept(listening))
 
     def close(self) -> None:
-        """Stop accepting connections. Those that have completed their handshake stay open."""
+        """Stop accepting connections, and close those that have not completed their handshake."""
         for task in self._tasks:
             task.cancel()
         for listening in self._sockets:
             listening.close()
 
-    def _spawn(self, work: "asyncio._CoroutineLike[None]") -> None:
+    def _spawn(self, work: "asyncio._CoroutineLike[None]") -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(lambda _: self._tasks.pop(task))
+        return task
 
     async def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
@@ -87,34 +93,62 @@ class TlsPort:
             except OSError:  # out of file descriptors, or the peer has already disconnected
                 await asyncio.sleep(1.0)
                 continue
-            if self.handshakes >= self._handshakes_max:
+            if self.handshakes >= self._handshakes_max and not self._evict_silent():
                 accepted.close()
                 continue
             self.handshakes += 1
-            self._spawn(self._handshake(accepted))
+            self._owned.add(accepted)
+            task = self._spawn(self._handshake(accepted))
+            self._silent[accepted] = task, loop.time()
+            # A callback also runs for a task that is canceled before it starts.
+            task.add_done_callback(partial(self._on_handshake_done, accepted))
+
+    def _evict_silent(self) -> bool:
+        """Close the oldest connection that has sent nothing, and return whether there was one."""
+        oldest = next(iter(self._silent), None)
+        if oldest is None:
+            return False
+        task, since = self._silent[oldest]
+        if asyncio.get_running_loop().time() - since < SILENT_SECONDS:
+            return False
+        del self._silent[oldest]
+        task.cancel()
+        return True
+
+    def _on_handshake_done(self, accepted: socket.socket, _: object) -> None:
+        self.handshakes -= 1
+        self._silent.pop(accepted, None)
+        if accepted in self._owned:
+            self._owned.remove(accepted)
+            accepted.close()
 
     async def _handshake(self, accepted: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         try:
             accepted.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 await _wait_readable(accepted)
+                self._silent.pop(accepted, None)
                 async with self._handshake_lock:
-                    handshake = loop.create_task(
-                        self._connect(
-                            self._protocol_factory, accepted, ssl=self._tls,
-                            ssl_handshake_timeout=HANDSHAKE_SECONDS,
-                        )
-                    )  # fmt: skip
+                    handshake = self._spawn(self._hand_over(accepted))
                     handshake.add_done_callback(_log_failure)
                     for _ in range(HANDSHAKE_GAP_TURNS):
                         await asyncio.sleep(0)
                 await handshake
         except (OSError, TimeoutError):  # SSLError is an OSError
+            pass  # Whoever owns the socket closes it, and `_log_failure` reports the cause.
+
+    async def _hand_over(self, accepted: socket.socket) -> None:
+        """Give a socket to the event loop, which closes it if the handshake does not complete."""
+        self._owned.remove(accepted)
+        try:
+            await self._connect(
+                self._protocol_factory, accepted, ssl=self._tls,
+                ssl_handshake_timeout=HANDSHAKE_SECONDS,
+            )  # fmt: skip
+        except OSError:  # possibly before the loop took the socket
             with contextlib.suppress(OSError):
                 accepted.close()
-        finally:
-            self.handshakes -= 1
+            raise
 
 
 def _log_failure(handshake: "asyncio.Task[object]") -> None:

@@ -1,6 +1,8 @@
 """Tests that unauthenticated TLS connections are limited and cannot block the event loop."""
 
 import asyncio
+import contextlib
+import socket
 import ssl
 from pathlib import Path
 from typing import Any, cast
@@ -80,6 +82,65 @@ async def _end(reader: asyncio.StreamReader) -> bytes:
         return await reader.read()
     except ConnectionResetError:
         return b""
+
+
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "partial"])
+@pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 8, 50])
+def test_close_ends_pending_handshakes_and_keeps_established_connections(
+    runner, tmp_path, monkeypatch, sent, turns
+):
+    monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 120.0)
+
+    async def main():
+        port, number, context = await listening(tmp_path, 8)
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", number, ssl=context, server_hostname="localhost"
+        )
+        writer.write(b"a")
+        assert await reader.read(1) == b"a"
+        pending = [socket.create_connection(("127.0.0.1", number)) for _ in range(3)]
+        for connection in pending:
+            connection.sendall(sent)
+            connection.setblocking(False)
+        while port.handshakes < len(pending):  # noqa: ASYNC110 - nothing announces it
+            await asyncio.sleep(0)
+        for _ in range(turns):
+            await asyncio.sleep(0)
+
+        port.close()
+
+        async with asyncio.timeout(5):
+            for connection in pending:
+                with connection, contextlib.suppress(ConnectionResetError):
+                    assert await asyncio.get_running_loop().sock_recv(connection, 1) == b""
+        writer.write(b"b")
+        assert await reader.read(1) == b"b"
+        writer.close()
+        await writer.wait_closed()
+
+    with runner:
+        runner.run(main())
+
+
+def test_silent_connections_give_way_to_a_client(runner, tmp_path, monkeypatch):
+    monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 120.0)
+    monkeypatch.setattr(tls_port, "SILENT_SECONDS", 0.0)
+
+    async def main():
+        port, number, context = await listening(tmp_path, 2)
+        silent = [await asyncio.open_connection("127.0.0.1", number) for _ in range(2)]
+
+        assert await says(number, context, b"hello") == b"hello"
+
+        async with asyncio.timeout(5):
+            assert await _end(silent[0][0]) == b""
+        assert not silent[1][0].at_eof()
+        for _, writer in silent:
+            writer.close()
+        port.close()
+
+    with runner:
+        runner.run(main())
 
 
 def test_slow_handshake_is_disconnected(
