@@ -37,8 +37,8 @@ class BatchingServer(grpc.aio.Server):
 
     def __init__(self, *, options: Options, maximum_concurrent_rpcs: int) -> None:
         self._calls_max = maximum_concurrent_rpcs
-        self._queue = CompletionQueue()
         self._core = cygrpc.Server(options, False)
+        self._queue = CompletionQueue()
         self._core.register_completion_queue(self._queue.core)
         self._services: list[Any] = []
         self._handlers: dict[bytes, grpc.RpcMethodHandler[Any, Any]] = {}

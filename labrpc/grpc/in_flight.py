@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from labrpc.errors import Refused
+from labrpc.grpc.connections import PortConnections
 from labrpc.limits import CLIENT, PortLimits
 
 log = logging.getLogger("labrpc.grpc.work")
@@ -48,6 +49,7 @@ class PortInFlight:
         self.closing = False
         self.clients = 0
         """The number of clients that have a call stream open."""
+        self.connections = PortConnections(limits)
 
     @property
     def client_utilization(self) -> float:
@@ -55,26 +57,26 @@ class PortInFlight:
         return self.clients / self._limits.connections_max
 
     @contextmanager
-    def connection(self, name: str) -> Iterator[None]:
+    def connection(self, name: str, peer: str) -> Iterator[None]:
         """Count a peer's call stream against the connection limit for the duration of the block.
+
+        Args:
+            name: The sender name in the stream's handshake.
+            peer: The gRPC connection of the stream.
 
         Raises:
             Refused: The peer is a client and the limit is reached (RESOURCE_EXHAUSTED).
         """
         is_client = name == CLIENT
         if is_client and self.clients >= self._limits.connections_max:
-            self.refused += 1
-            raise Refused(
-                "RESOURCE_EXHAUSTED",
-                f"this node has reached its limit of {self.clients} clients; share one client "
-                "among the threads of a process, or raise the node's open file limit if it is "
-                "below 65536",
-            )
+            raise self.connections.reject()
+        self.connections.begin(peer, is_client=is_client)
         self.clients += is_client
         try:
             yield
         finally:
             self.clients -= is_client
+            self.connections.end(peer, is_client=is_client)
 
     def admit(self, usage: ConnectionInFlight, size: int) -> None:
         """Admit an operation of `size` bytes, which counts against the limits until `release`.

@@ -6,6 +6,7 @@ responding to window probes. A dead or partitioned machine does not respond at a
 """
 
 import asyncio
+import math
 import socket
 import sys
 from struct import Struct
@@ -24,6 +25,8 @@ _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
 
 They are retransmits, probes, unacked, last_ack_recv, bytes_acked and notsent.
 """
+_LAST_DATA: Final = Struct("=44x I 4x I")
+"""The layout of last_data_sent and last_data_recv in `tcp_info`."""
 
 
 class UnackedData(NamedTuple):
@@ -77,6 +80,15 @@ def unacked_data(connection: socket.socket | None) -> UnackedData | None:
     if not unacknowledged and not unsent:
         return None
     return UnackedData(max(retransmits, probes), silent_ms / 1000, acked)
+
+
+def quiet_seconds(connection: socket.socket) -> float:
+    """Return the time since data was sent or received, or infinity if the system does not tell."""
+    if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):
+        return math.inf
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA.size)
+    milliseconds: int = min(_LAST_DATA.unpack(info))
+    return milliseconds / 1000
 
 
 def enable_keepalive(connection: socket.socket | None, seconds: int = 1) -> None:

@@ -7,7 +7,7 @@ their meaning; a `KvHandler` executes the operations.
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Final, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Final, NoReturn, Protocol, TypeVar, cast
 from urllib.parse import unquote
 
 import grpc.aio
@@ -49,6 +49,7 @@ _OPTION_FIELDS: Final = {
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Request = TypeVar("Request", bound=Message)
+Reply = TypeVar("Reply")
 
 
 class CallerInfo:
@@ -164,6 +165,27 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             _check_metadata(context)
         return kv_authorizer.authorize(name, CallerInfo(context))
 
+    connections = in_flight.connections
+
+    def counted(
+        name: str, handle: Callable[[Any, Context], Awaitable[Reply]]
+    ) -> Callable[[Any, Context], Awaitable[Reply]]:
+        """Count a call's connection against the limit on clients while the call runs."""
+        is_client = name != "Status"  # nodes and operators call it before they open a stream
+
+        async def handle_counted(request: Any, context: Context) -> Reply:
+            peer = context.peer()
+            try:
+                connections.begin(peer, is_client=is_client)
+            except Refused as refusal:
+                await _abort(context, refusal)
+            try:
+                return await handle(request, context)
+            finally:
+                connections.end(peer, is_client=is_client)
+
+        return handle_counted
+
     def method(
         name: str,
         decode: Callable[[bytes], Request],
@@ -216,7 +238,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             finally:
                 timer.cancel()
 
-        return name, grpc.unary_unary_rpc_method_handler(handle)
+        return name, grpc.unary_unary_rpc_method_handler(counted(name, handle))
 
     def stream(
         name: str,
@@ -236,7 +258,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             except Exception as error:
                 await _abort(context, error)
 
-        return name, grpc.unary_stream_rpc_method_handler(handle)
+        return name, grpc.unary_stream_rpc_method_handler(counted(name, handle))
 
     async def put_file(messages: AsyncIterator[bytes], context: Context) -> bytes:
         async def requests() -> AsyncIterator[kv.PutFileRequest]:
@@ -274,7 +296,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
         method("Persist", kv.PersistRequest.FromString, lambda h: h.persist),
         method("Remaining", kv.RemainingRequest.FromString, lambda h: h.remaining),
         method("Renew", kv.RenewRequest.FromString, lambda h: h.renew),
-        ("PutFile", grpc.stream_unary_rpc_method_handler(put_file)),
+        ("PutFile", grpc.stream_unary_rpc_method_handler(counted("PutFile", put_file))),
         stream("GetFile", kv.GetFileRequest.FromString, lambda h: h.get_file),
         method("Copies", kv.CopiesRequest.FromString, lambda h: h.copies),
         method("Merge", kv.MergeRequest.FromString, lambda h: h.merge),

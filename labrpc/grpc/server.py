@@ -1,15 +1,16 @@
 """The gRPC server: calls, channels, the typed service, health checks and reflection."""
 
+import asyncio
 import logging
 from typing import Final
 
 import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
 
 from labrpc.address_book import AddressBook
 from labrpc.errors import CannotListen
-from labrpc.grpc import addresses, options, wire_pb2
+from labrpc.grpc import addresses, options, reflection, wire_pb2
+from labrpc.grpc.accepted_sockets import AcceptedSockets
 from labrpc.grpc.authorization import Authorizer
 from labrpc.grpc.direct import DirectPort
 from labrpc.grpc.handshake import Identity
@@ -25,6 +26,8 @@ _SERVICES: Final = tuple(
 )
 BATCHING_GRPCIO_MAX: Final = (1, 86)
 """The newest release of grpcio on which `BatchingServer`, which uses its internals, was tested."""
+_TRIAL_SECONDS: Final = 30.0
+"""Time in which a trial `BatchingServer` must start and stop, even on an overloaded machine."""
 _STOP_GRACE_SECONDS: Final = 0.5
 """Grace period in which closed streams can send their final status to their peers."""
 
@@ -69,7 +72,10 @@ class GrpcServer:
         self._wire = WireServices(identity, self.in_flight, tls, authorizer, book)
         self._kv: KvAuthorizer | None = None
         self._health = health.aio.HealthServicer()
+        self._is_serving = True
         self._server: grpc.aio.Server | None = None
+        self._idle_closer: asyncio.Task[None] | None = None
+        self._slow_path_warning = ""
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Register the handler for `method`. This may be called before or after `start`."""
@@ -108,7 +114,13 @@ class GrpcServer:
     @property
     def refused(self) -> int:
         """The number of calls rejected because a limit was reached."""
-        return self.in_flight.refused
+        return self.in_flight.refused + self.in_flight.connections.rejected
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The port's problems that an operator should know about, one sentence each."""
+        found = self._slow_path_warning, self.in_flight.connections.warning
+        return tuple(warning for warning in found if warning)
 
     @property
     def frames_received(self) -> int:
@@ -128,14 +140,13 @@ class GrpcServer:
             CannotListen: The port cannot be opened for any other reason.
         """
         await addresses.check_bindable(self._bind)
-        server = self._create_server()
+        await self.set_serving(self._is_serving)
+        server = await self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
-        names = [*_SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME]
         if self._kv is not None:
             server.add_generic_rpc_handlers((kv_service(self._kv, self.in_flight),))
-            names.append(KV_SERVICE)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        reflection.enable_server_reflection(names, server)
+        server.add_generic_rpc_handlers(reflection.handlers(self._services))
         try:
             bound = open_port(server, self._bind, self._tls)
         except RuntimeError as error:  # the port was taken after the probe
@@ -145,9 +156,17 @@ class GrpcServer:
         self.address = self._wire.address = addresses.with_bound_port(self.address, bound)
         await server.start()
         self._server = server
+        if (host := addresses.host_of(self._bind)) is not None:
+            self._idle_closer = asyncio.create_task(self._close_idle_connections(host, bound))
         return self.address
 
-    def _create_server(self) -> grpc.aio.Server:
+    @property
+    def _services(self) -> tuple[str, ...]:
+        """The full names of the services on this port."""
+        typed = () if self._kv is None else (KV_SERVICE,)
+        return (*_SERVICES, *typed, health.SERVICE_NAME, *reflection.SERVICES)
+
+    async def _create_server(self) -> grpc.aio.Server:
         """Create a batching server for a port with the typed service, and grpcio's own otherwise.
 
         Only typed calls are numerous: peers and Python clients each keep one stream open.
@@ -155,12 +174,24 @@ class GrpcServer:
         settings = (*options.server(self._limits), *self._idle_options)
         limits = self._limits
         calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
-        release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
-        if self._kv is None or release > BATCHING_GRPCIO_MAX:
-            return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
-        from labrpc.grpc.batching_server import BatchingServer
+        if self._kv is not None:
+            try:
+                return await _batching_server(settings, calls_max)
+            except _NoBatching as reason:
+                self._slow_path_warning = (
+                    f"typed gRPC calls are three to four times slower because {reason}; "
+                    "upgrade shardkv, or install the grpcio version that its constraints.txt names"
+                )
+                log.warning("%s", self._slow_path_warning, exc_info=reason.__cause__)
+        return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
 
-        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+    async def _close_idle_connections(self, host: str, bound: int) -> None:
+        try:
+            sockets = await AcceptedSockets.of_port(host, bound)
+        except OSError as error:
+            log.warning("%s: idle connections will not be closed: %s", self._bind, error)
+        else:
+            await self.in_flight.connections.close_idle(sockets)
 
     async def _open_direct(self, bound: int) -> None:
         """Open a port for direct connections if possible. The server also works without one."""
@@ -178,14 +209,20 @@ class GrpcServer:
         else:
             self._wire.direct, self._wire.port = direct, str(bound)
 
-    async def set_serving(self, serving: bool, service: str = "") -> None:
-        """Set the health check status of `service`, or of the whole process if it is ""."""
+    async def set_serving(self, serving: bool) -> None:
+        """Set the health check status of the whole port (the name "") and of each service."""
+        self._is_serving = serving
         state = health_pb2.HealthCheckResponse
-        await self._health.set(service, state.SERVING if serving else state.NOT_SERVING)
+        for service in ("", *self._services):
+            await self._health.set(
+                service, state.SERVING if self._is_serving else state.NOT_SERVING
+            )
 
     async def close(self, grace: float) -> None:
         """Stop accepting calls, give running ones `grace` seconds to finish, and close the port."""
         self.in_flight.close()  # before the first await, so that no new call can start
+        if self._idle_closer is not None:
+            self._idle_closer.cancel()
         await self._health.enter_graceful_shutdown()
         await self.in_flight.drain(grace)
         await self._wire.close(grace)
@@ -194,3 +231,32 @@ class GrpcServer:
         if self._server is not None:
             await self._server.stop(_STOP_GRACE_SECONDS)
             self._server = None
+        if self._idle_closer is not None:
+            await asyncio.wait([self._idle_closer])
+
+
+class _NoBatching(Exception):
+    """The installed grpcio cannot run `BatchingServer`. The message says why."""
+
+
+async def _batching_server(settings: options.Options, calls_max: int) -> grpc.aio.Server:
+    """Return a `BatchingServer`, or raise `_NoBatching`."""
+    release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
+    if release > BATCHING_GRPCIO_MAX:
+        tested = ".".join(map(str, BATCHING_GRPCIO_MAX))
+        raise _NoBatching(
+            f"grpcio {grpc.__version__} is newer than {tested}, the last release that was tested"
+        )
+    try:
+        from labrpc.grpc.batching_server import BatchingServer
+
+        # Even a patch release may change grpcio's internals, so start and stop one without a port.
+        trial = BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+        async with asyncio.timeout(_TRIAL_SECONDS):
+            await trial.start()
+            await trial.stop(None)
+        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+    except Exception as error:
+        raise _NoBatching(
+            f"the fast server does not work with grpcio {grpc.__version__} ({error!r:.200})"
+        ) from error

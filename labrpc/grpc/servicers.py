@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
@@ -93,7 +93,8 @@ class WireServices:
         }
         return tuple(
             grpc.method_handlers_generic_handler(
-                service, {method: grpc.stream_stream_rpc_method_handler(handler)}
+                service,
+                {method: grpc.stream_stream_rpc_method_handler(partial(self._serve, handler))},
             )
             for service, (method, handler) in methods.items()
         )
@@ -121,7 +122,18 @@ class WireServices:
         for reader in self._readers:
             reader.cancel()
 
-    async def _serve_exchange(self, _requests: object, context: Context) -> None:
+    async def _serve(
+        self, serve: Callable[[Context], Awaitable[None]], _messages: object, context: Context
+    ) -> None:
+        """Serve a stream. Its connection is in use from before the handshake names the sender."""
+        connections, peer = self._in_flight.connections, context.peer()
+        connections.begin(peer, is_client=False)
+        try:
+            await serve(context)
+        finally:
+            connections.end(peer, is_client=False)
+
+    async def _serve_exchange(self, context: Context) -> None:
         client = await self._accept_handshake(context, wire.Requests.FromString)
         sender, remote = client.hello.sender, client.peer.address
         try:
@@ -152,7 +164,7 @@ class WireServices:
                 self._exchanges.remove(exchange)
                 del self._peers[exchange]
 
-    async def _serve_feed(self, _frames: object, context: Context) -> None:
+    async def _serve_feed(self, context: Context) -> None:
         client = await self._accept_handshake(context, wire.Frames.FromString)
         own = Peer(self._identity.name, self.address)
         if reason := self._book.mismatch(client.hello.target, own):

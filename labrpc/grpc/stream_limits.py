@@ -62,7 +62,7 @@ class StreamSlots:
             elif sender == CLIENT:
                 self._first.setdefault(remote, slot)
                 await self._evict_additional()
-            with self._in_flight.connection(sender):
+            with self._in_flight.connection(sender, remote):
                 yield slot
         finally:
             self._additional.pop(slot, None)

@@ -278,6 +278,7 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
         list(node_loads.values()),
         faults=faults,
         differences=[text for one in alarms.values() for text in one.messages],
+        node_warnings=[text for one in alarms.values() for text in one.warnings],
         locks=list(locks.values()),
         stored=stored,
         hint_queues=hint_queues,
@@ -295,6 +296,7 @@ class StatusView:
         node_loads: The nodes' request counters.
         faults: Shards that are not served although their group has a leader.
         differences: Divergent replicas and duplicate nodes that the nodes have detected.
+        node_warnings: Problems that the nodes report and that leave the cluster healthy.
         locks: The locks in the groups that each node leads.
         stored: Storage statistics, by client address.
         hint_queues: Undelivered hinted writes, by node name.
@@ -310,6 +312,7 @@ class StatusView:
         *,
         faults: Sequence[str] = (),
         differences: Sequence[str] = (),
+        node_warnings: Sequence[str] = (),
         locks: Sequence[Locks] = (),
         stored: Mapping[str, NodeStorage] = MappingProxyType({}),
         hint_queues: Mapping[str, HintQueueStatus] = MappingProxyType({}),
@@ -331,6 +334,7 @@ class StatusView:
             *under_replication_warnings(found.view, self.nodes),
             *at_risk,
             *hint_warnings,
+            *node_warnings,
             *prefix_mismatches(hint_queues),
         )
         self.spare = spare_node_advice(found.view, self.nodes)

@@ -44,6 +44,7 @@ class StatusReporter:
     Args:
         cluster: The cluster ID.
         secret: The secret that the cluster's nodes share. Only its fingerprint is reported.
+        port_warnings: Returns the warnings of the node's gRPC ports.
     """
 
     settings: Settings
@@ -58,6 +59,7 @@ class StatusReporter:
     disk_space: DiskSpace
     database_sizes: DatabaseSizes
     peer_directories: PeerDirectories
+    port_warnings: Callable[[], tuple[str, ...]]
 
     def serve(self, transport: Transport) -> None:
         """Register the RPCs that return reports.
@@ -153,6 +155,7 @@ class StatusReporter:
             *((NODE_AUTH_REQUIRED,) if self.access.is_refused else ()),
             *self._alarms(show_keys).messages,
             *at_risk,
+            *self.port_warnings(),
         )
 
     def _alarms(self, show_keys: bool = True) -> Alarms:
@@ -162,7 +165,8 @@ class StatusReporter:
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
         stuck = [text for group in groups for text in group.resolver.problems(list_keys=show_keys)]
-        return Alarms((*diverged, *duplicates, *stuck))
+        warnings = (f"{self.settings.config.node}: {text}" for text in self.port_warnings())
+        return Alarms((*diverged, *duplicates, *stuck), tuple(warnings))
 
     def _held_locks(self) -> Locks:
         """Return the locks of the groups that this node leads."""

@@ -16,3 +16,5 @@ class Alarms(NamedTuple):
     """
 
     messages: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    """Problems that leave the cluster healthy, such as a reached connection limit."""

@@ -2,20 +2,23 @@
 
 import asyncio
 import re
+import sys
 import threading
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc.aio
 import pytest
 
+from labrpc.grpc import batching_server
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import server as grpc_server
 from labrpc.grpc.batching_server import BatchingServer
 from labrpc.grpc.completion_queue import EVENTS_PER_TURN_MAX
 from labrpc.grpc.server import BATCHING_GRPCIO_MAX
 from labrpc.grpc.transport import GrpcTransport
-from tests.labrpc.test_grpc_services import Shelf, store
+from tests.labrpc.test_grpc_services import Shelf, Stub
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, until
 
 pytestmark = pytest.mark.retryable
@@ -328,19 +331,47 @@ def test_only_a_port_with_the_typed_service_batches(typed, threads, monkeypatch)
             transport.serve_kv(Shelf())
         await transport.start()
         assert len(event_threads()) - before == threads
+        assert transport.server.warnings == ()
         await transport.close()
 
     run(scenario())
 
 
-def test_untested_grpcio_release_serves_typed_calls_with_grpc_aio(monkeypatch):
-    monkeypatch.setattr(grpc_server, "BATCHING_GRPCIO_MAX", (1, 0))
+def changed_signature(*_):
+    raise TypeError("takes exactly 3 positional arguments")
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda patch: patch.setattr(grpc_server, "BATCHING_GRPCIO_MAX", (1, 0)), "newer than 1.0"),
+        (
+            lambda patch: patch.setitem(sys.modules, "labrpc.grpc.batching_server", None),
+            "ModuleNotFoundError",
+        ),
+        (
+            lambda patch: patch.setattr(
+                batching_server, "cygrpc", SimpleNamespace(Server=changed_signature)
+            ),
+            "takes exactly 3",
+        ),
+    ],
+    ids=["untested release", "import fails", "construction fails"],
+)
+def test_unusable_grpcio_falls_back_to_grpc_aio_with_a_warning(change, reason, monkeypatch, caplog):
+    change(monkeypatch)
 
     async def scenario():
         before = event_threads()
-        async with store() as (_, ask):
-            assert (await ask(kv.PutRequest(key=b"k", value=b"v"), kv.PutReply)).version == 1
-            assert event_threads() == before
+        transport = GrpcTransport(CLUSTER, "n1", address=LOOPBACK)
+        transport.serve_kv(Shelf())
+        async with grpc.aio.insecure_channel(await transport.start()) as channel:
+            reply = await Stub(channel)(kv.PutRequest(key=b"k", value=b"v"), kv.PutReply)
+        assert (reply.version, event_threads()) == (1, before)
+        (warning,) = transport.server.warnings
+        assert "slower" in warning and reason in warning
+        assert caplog.messages == [warning]
+        await transport.close()
 
     run(scenario())
 

@@ -245,6 +245,9 @@ class Late:
 
     code: grpc.StatusCode | None = None
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:50000"
+
     def time_remaining(self) -> float:
         return 0.0  # gRPC's value for an expired deadline; None means no deadline
 
@@ -343,44 +346,66 @@ async def health(channel: grpc.aio.Channel, service: str = "") -> str:
     return {1: "SERVING", 2: "NOT_SERVING"}[reply.status]
 
 
-def test_health_service_reflects_set_serving() -> None:
+WIRE_SERVICES = [
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+    "labrpc.v1.Calls",
+    "labrpc.v1.Channels",
+]
+
+
+def test_health_of_every_served_service_follows_the_port() -> None:
     async def scenario() -> None:
-        async with server() as peer, grpc.aio.insecure_channel(peer.address) as channel:
-            assert await health(channel) == "SERVING"
+        transport = GrpcTransport(CLUSTER, "n1", address=LOOPBACK)
+        await transport.server.set_serving(False)
+        transport.serve_kv(Shelf())
+        names = ["", KV_SERVICE, *WIRE_SERVICES]
+        async with grpc.aio.insecure_channel(await transport.start()) as channel:
+            assert {await health(channel, name) for name in names} == {"NOT_SERVING"}
 
-            await peer.server.set_serving(False)
-            assert await health(channel) == "NOT_SERVING"
-
-            await peer.server.set_serving(True, "shardkv.v1.Kv")
-            assert await health(channel, "shardkv.v1.Kv") == "SERVING"
+            await transport.server.set_serving(True)
+            assert {await health(channel, name) for name in names} == {"SERVING"}
+        await transport.close()
 
     run(scenario())
 
 
-def test_reflection_lists_the_services_and_describes_them() -> None:
+def test_health_does_not_know_a_service_that_the_port_lacks() -> None:
+    async def scenario() -> None:
+        async with server() as peer, grpc.aio.insecure_channel(peer.address) as channel:
+            assert await health(channel) == "SERVING"
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await health(channel, KV_SERVICE)
+
+            assert caught.value.code() is grpc.StatusCode.NOT_FOUND
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("version", ["v1", "v1alpha"])
+def test_reflection_lists_the_services_and_describes_them(version: str) -> None:
     async def scenario() -> None:
         async with store() as (_, ask):
             stream: Any = ask._channel.stream_stream(
-                "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+                f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
                 lambda request: request.SerializeToString(),
                 reflection_pb2.ServerReflectionResponse.FromString,
             )(timeout=SOON)
 
             await stream.write(reflection_pb2.ServerReflectionRequest(list_services=""))
-            listed = (await stream.read()).list_services_response.service
-            await stream.write(
-                reflection_pb2.ServerReflectionRequest(file_containing_symbol="shardkv.v1.Kv")
-            )
-            described = (await stream.read()).file_descriptor_response.file_descriptor_proto
+            listed = sorted(s.name for s in (await stream.read()).list_services_response.service)
+            described = {}
+            for name in listed:
+                await stream.write(
+                    reflection_pb2.ServerReflectionRequest(file_containing_symbol=name)
+                )
+                reply = await stream.read()
+                described[name] = reply.file_descriptor_response.file_descriptor_proto
             await stream.done_writing()
 
-            assert sorted(service.name for service in listed) == [
-                "grpc.health.v1.Health",
-                "grpc.reflection.v1alpha.ServerReflection",
-                "labrpc.v1.Calls",
-                "labrpc.v1.Channels",
-                "shardkv.v1.Kv",
-            ]
-            assert kv.DESCRIPTOR.serialized_pb in described
+            assert listed == [*WIRE_SERVICES, KV_SERVICE]
+            assert all(described.values())
+            assert kv.DESCRIPTOR.serialized_pb in described[KV_SERVICE]
 
     run(scenario())

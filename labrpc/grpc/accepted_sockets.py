@@ -1,0 +1,150 @@
+"""Find and close the TCP connections that gRPC has accepted on a port.
+
+gRPC's C core accepts connections itself, and has no interface that lists or closes them. They are
+descriptors of this process, though, so they can be found by their local address.
+"""
+
+import asyncio
+import contextlib
+import ipaddress
+import os
+import socket
+import stat
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from labrpc.grpc.keepalive import quiet_seconds, unacked_data
+
+_DESCRIPTORS: Final = "/dev/fd"
+_DESCRIPTORS_PER_TURN: Final = 256
+"""Descriptors examined before the loop runs its other callbacks, such as Raft's heartbeats."""
+
+
+class Endpoint(NamedTuple):
+    """One end of a TCP connection, in a form that does not depend on how it was written."""
+
+    host: ipaddress.IPv4Address | ipaddress.IPv6Address
+    port: int
+
+    @classmethod
+    def of(cls, host: str, port: int) -> "Endpoint":
+        """Return the endpoint of a numeric host, without its zone or IPv4-mapped prefix."""
+        address = ipaddress.ip_address(host.partition("%")[0])
+        return cls(getattr(address, "ipv4_mapped", None) or address, port)
+
+    @property
+    def peer(self) -> str:
+        """The endpoint as `canonical_peer` spells it."""
+        if self.host.version == 4:
+            return f"ipv4:{self.host}:{self.port}"
+        return f"ipv6:[{self.host}]:{self.port}"
+
+
+def canonical_peer(peer: str) -> str:
+    """Return one spelling for the peer of a gRPC call, such as `ipv6:%5B::1%5D:50000`."""
+    if not peer.startswith("ipv6:"):
+        return peer
+    host, _, port = unquote(peer).removeprefix("ipv6:").rpartition(":")
+    return Endpoint.of(host.strip("[]"), int(port)).peer
+
+
+class Accepted(NamedTuple):
+    """An open connection. `peer` is spelled as by `canonical_peer`."""
+
+    descriptor: int
+    peer: str
+
+
+class AcceptedSockets:
+    """The connections of the port that listens at `endpoints`."""
+
+    def __init__(self, endpoints: frozenset[Endpoint]) -> None:
+        self._endpoints = endpoints
+        self._known: dict[tuple[int, int], Accepted] = {}  # by descriptor and inode
+
+    @classmethod
+    async def of_port(cls, host: str, port: int) -> "AcceptedSockets":
+        """Return the connections of a port that is bound to `host`, or raise `OSError`."""
+        found = await asyncio.get_running_loop().getaddrinfo(
+            host or "::", port, type=socket.SOCK_STREAM
+        )
+        hosts = [str(address[0]) for *_, address in found]
+        if host == "localhost":  # gRPC binds both addresses, whatever the system's resolver says
+            hosts += "127.0.0.1", "::1"
+        return cls(frozenset(Endpoint.of(each, port) for each in hosts))
+
+    async def find(self, *, if_more_than: int) -> list[Accepted] | None:
+        """Return the connections, or None if the process has at most `if_more_than` descriptors.
+
+        Raises:
+            OSError: The descriptors cannot be listed.
+        """
+        descriptors = os.listdir(_DESCRIPTORS)  # noqa: PTH208 - only the names are needed
+        if len(descriptors) <= if_more_than:
+            return None
+        found: dict[tuple[int, int], Accepted] = {}
+        for count, name in enumerate(descriptors, 1):
+            with contextlib.suppress(OSError):  # closed meanwhile, or not connected
+                descriptor = int(name)
+                status = os.fstat(descriptor)
+                key = descriptor, status.st_ino
+                if key in self._known and status.st_ino:  # some systems report no inode
+                    found[key] = self._known[key]
+                elif stat.S_ISSOCK(status.st_mode):
+                    with _borrowed(descriptor) as connection:
+                        if peer := self._peer_of(connection):
+                            found[key] = Accepted(descriptor, peer)
+            if not count % _DESCRIPTORS_PER_TURN:
+                await asyncio.sleep(0)
+        self._known = found
+        return list(found.values())
+
+    def close_if_quiet(self, accepted: Accepted, seconds: float) -> bool:
+        """Close a connection unless data has moved within `seconds`, and return whether it did.
+
+        gRPC's threads may close a descriptor at any time, and its number is then reused. So the
+        socket is identified again through a duplicate, which cannot change, and is only shut down.
+        gRPC sees the end of the stream and closes its own descriptor.
+        """
+        try:
+            # Closing the duplicate of a file would release the process's POSIX locks on it.
+            if not stat.S_ISSOCK(os.fstat(accepted.descriptor).st_mode):
+                return False
+            # `socket.dup` would also switch the shared socket to blocking mode.
+            with contextlib.ExitStack() as stack:
+                duplicate = os.dup(accepted.descriptor)
+                stack.callback(os.close, duplicate)
+                connection = stack.enter_context(_borrowed(duplicate))
+                if self._peer_of(connection) != accepted.peer:
+                    return False
+                if quiet_seconds(connection) < seconds or unacked_data(connection) is not None:
+                    return False
+                connection.shutdown(socket.SHUT_RDWR)
+        except OSError:  # it has closed meanwhile
+            return False
+        return True
+
+    def _peer_of(self, connection: socket.socket) -> str:
+        """Return the peer of a socket if this port accepted it, and "" otherwise."""
+        if connection.family not in (socket.AF_INET, socket.AF_INET6):
+            return ""
+        if connection.type != socket.SOCK_STREAM:
+            return ""
+        host, port, *_ = connection.getsockname()
+        if not any(
+            port == own.port and (own.host.is_unspecified or own == Endpoint.of(host, port))
+            for own in self._endpoints
+        ):
+            return ""
+        return Endpoint.of(*connection.getpeername()[:2]).peer
+
+
+@contextlib.contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+    """Yield a socket object for a descriptor that belongs to someone else and stays open."""
+    connection = socket.socket(fileno=descriptor)
+    try:
+        yield connection
+    finally:
+        connection.detach()
