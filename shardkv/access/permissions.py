@@ -20,15 +20,14 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.hinted_handoff import sibling_prefix
+from shardkv.protocol.hinted_handoff import SIBLING, sibling_prefix
+from shardkv.protocol.internal_keys import CLAIM, PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import INFIX
 
 ALL: Final = b""
 """The prefix that matches every key."""
-CHANNELS: Final = b"\0\xffpub{"
-"""The prefix that precedes the channel name in the key of a pub/sub message."""
-_SPECIAL_PREFIXES: Final = (HIDDEN, CHANNELS)
-_DERIVED_KEY_SUFFIXES: Final = (b"/lock/", INFIX, b"/copy/")
+_SPECIAL_PREFIXES: Final = (HIDDEN, PUBSUB_PREFIX)
+_DERIVED_KEY_SUFFIXES: Final = (CLAIM, INFIX, SIBLING)
 """The suffixes that follow the hash tag in keys stored on behalf of the name in that tag."""
 _TAGS_MAX: Final = 2
 """Maximum nesting of hash tags. Data stored on behalf of the key `{a}` is under `{{a}}`."""
@@ -105,7 +104,7 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
     """
     if key.startswith(HIDDEN):
         return ALL in prefixes
-    if key.startswith(CHANNELS):
+    if key.startswith(PUBSUB_PREFIX):
         text = _channel_and_stamp(key)
         name = text[: text.rfind(b"}")] if b"}" in text else text
         return _covers_name(prefixes, name, whole=whole)
@@ -117,7 +116,7 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
 
 def _channel_and_stamp(key: bytes) -> bytes:
     # The key format is defined in `shardkv/redis/data/pubsub_messages.py`.
-    return key[len(CHANNELS) :].removeprefix(b"\0")
+    return key[len(PUBSUB_PREFIX) :].removeprefix(b"\0")
 
 
 def _is_channel_prefix(prefixes: tuple[bytes, ...], key: bytes) -> bool:
@@ -127,7 +126,7 @@ def _is_channel_prefix(prefixes: tuple[bytes, ...], key: bytes) -> bool:
     prefix. This does not grant write permission, because subscribers of `{t1` would receive such a
     write.
     """
-    if not key.startswith(CHANNELS):
+    if not key.startswith(PUBSUB_PREFIX):
         return False
     text = _channel_and_stamp(key)
     is_stamp = not text.rpartition(b"}")[2].strip(_STAMP_DIGITS)

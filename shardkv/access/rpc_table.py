@@ -85,6 +85,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ranges.LIST_RANGE: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     export_pages.LIST_EXPORT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     ranges.COUNT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    ranges.COUNT_USER_KEYS: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     change_feed.CHANGE_FEED: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     locks.QUEUE: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     hinted_handoff.HINT: Rpc(AccessRule.KEYS, Startup.DEFERRED),

@@ -7,16 +7,17 @@ colon.
 """
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from shardkv.client.key_range import KeyRange
+from shardkv.client.range_delete import key_range, prefix_range
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.siblings import merge
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.locks import is_claim
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as VersionCheck
 from shardkv.types import BatchOperation, Delete, Keep, Version
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 
 ESCAPED: Final = "/escaped"
-DELETES_PER_TRANSACTION: Final = 128
-"""Even with the longest keys, this many deletes fit in a fenced transaction."""
 Progress = Callable[[int], object]
 
 
@@ -130,35 +129,35 @@ class FencedClerk:
             existed[key] = True
         return existed
 
-    async def delete_prefix(self, prefix: bytes, *, progress: Progress, **_: object) -> int:
-        return await self._delete_listed(self._clerk.list(prefix), progress)
+    async def delete_prefix(
+        self, prefix: bytes, *, all_keys: bool, progress: Progress, timeout: float | None
+    ) -> int:
+        return await self._delete_listed(prefix_range(prefix, all_keys), progress, timeout)
 
     async def delete_range(
-        self, start: bytes, end: bytes | None, *, progress: Progress, **_: object
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        all_keys: bool,
+        progress: Progress,
+        timeout: float | None,
     ) -> int:
-        if end is not None and start >= end:
-            return 0
-        return await self._delete_listed(self._clerk.list(start=start, end=end), progress)
+        return await self._delete_listed(key_range(start, end, all_keys), progress, timeout)
 
-    async def _delete_listed(self, rows: AsyncIterator[Listed], progress: Progress) -> int:
+    async def _delete_listed(
+        self, keys: KeyRange, progress: Progress, timeout: float | None
+    ) -> int:
         """Delete listed keys in transactions, because the servers' range delete has no fence."""
         deleted = 0
-        batch: list[Delete] = []
 
-        async def flush() -> None:
+        async def delete(rows: Sequence[Listed]) -> None:
             nonlocal deleted
-            await self._fenced.txn((), batch)
-            deleted += len(batch)
-            batch.clear()
+            await self._fenced.txn((), [Delete(row.key) for row in rows], timeout=timeout)
+            deleted += len(rows)
             progress(deleted)
 
-        async for row in rows:
-            if not is_claim(row.key):
-                batch.append(Delete(row.key))
-            if len(batch) == DELETES_PER_TRANSACTION:
-                await flush()
-        if batch:
-            await flush()
+        await self._clerk.delete_listed(keys, delete, timeout)
         return deleted
 
     async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:

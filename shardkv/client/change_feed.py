@@ -32,7 +32,9 @@ from shardkv.protocol.change_feed import (
     decode_feed_reply,
     encode_feed_request,
 )
+from shardkv.protocol.internal_keys import Verdict, verdict_on
 from shardkv.protocol.kv import Status
+from shardkv.protocol.lists import Listed
 from shardkv.types import Version
 
 _KeyVersion: TypeAlias = tuple[ShardId, bytes, Version]
@@ -43,17 +45,18 @@ class FeedResponse:
 
     __slots__ = ("_versions", "changes", "next_position", "reply", "unread")
 
-    def __init__(self, reply: ChangeFeedReply) -> None:
+    def __init__(self, reply: ChangeFeedReply, prefix: bytes = b"", is_exact: bool = False) -> None:
         self.reply: Final = reply
+        rows = reply.rows if is_exact else [_as_seen_by_user(row, prefix) for row in reply.rows]
         self.changes: Final = [
             Change(key, value, version)
-            for key, version, value in reply.rows
+            for key, version, value in rows
             if value is not None or not version
         ]
         self.unread: Final = [
-            (key, version) for key, version, value in reply.rows if value is None and version
+            (key, version) for key, version, value in rows if value is None and version
         ]
-        """The keys whose values did not fit in the response."""
+        """The keys whose values did not fit in the response, and those that may be internal."""
         self.next_position: Final = None if self.unread else _next_position(reply)
         """The position for the next poll, or None if the response needs further work.
 
@@ -67,6 +70,17 @@ class FeedResponse:
         if self._versions is None:
             self._versions = [(shard_of(key), key, version) for key, _, version in self.changes]
         return self._versions
+
+
+def _as_seen_by_user(row: Listed, prefix: bytes) -> Listed:
+    """Make an internal row look absent, so that no watch reports it.
+
+    An undecided row loses its value, so that the watch reads and classifies it.
+    """
+    verdict = verdict_on(row.key, row.value, prefix=prefix)
+    if verdict is Verdict.USER:
+        return row
+    return Listed(row.key, Version(0) if verdict is Verdict.INTERNAL else row.version)
 
 
 def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:
@@ -144,9 +158,8 @@ class ChangeFeedPoller:
     async def _poll(
         self, to: Address, body: bytes, timeout: float, target: PollTarget
     ) -> FeedResponse:
-        return FeedResponse(
-            decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
-        )
+        reply = decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
+        return FeedResponse(reply, target.key, target.is_exact)
 
     async def follow(
         self,

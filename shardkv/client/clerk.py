@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
 from itertools import starmap
 from os import PathLike
 from random import Random
@@ -46,7 +47,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MA
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX, Tracer
-from shardkv.client.listing import ListPage, Lists, ReadArguments
+from shardkv.client.listing import ListPage, ReadArguments
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
@@ -109,14 +110,17 @@ from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes
+    from shardkv.client.key_range import KeyRange
     from shardkv.client.own_writes import Acknowledged
-    from shardkv.client.range_delete import KeyRange, RangeDeleteEngine
+    from shardkv.client.range_delete import RangeDeleteEngine
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
+    from shardkv.client.row_delete import DeleteRows
     from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
+    from shardkv.client.user_keys import UserLists
     from shardkv.client.views.async_view import View
     from shardkv.client.views.codecs import Codec
     from shardkv.client.watches import Watch, Watches
@@ -143,6 +147,7 @@ ACKNOWLEDGED_MAX: Final = 4_096
 LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
 CACHE_SECONDS: Final = 10.0
+_KEYS_ONLY: Final = ReadArguments(False, Consistency.LINEARIZABLE, None)
 _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
@@ -212,7 +217,7 @@ class Clerk:
             tracer=tracer,
         )
         self._operations.shared.new_transport = questions
-        self._lists = Lists(self._operations.network, routing, timeout)
+        self._default_timeout = timeout
         self._cluster = cluster
         self._routing = routing
         self._new_transport = questions
@@ -700,8 +705,9 @@ class Clerk:
 
         The servers delete the keys in small steps, at up to 20,000 keys per second, so other
         clients can see some keys gone and others still present. Every key that was written before
-        the call is deleted. A key that is written during the call may remain. Files are deleted
-        like other keys, but locks are left alone.
+        the call is deleted. A key that is written during the call may remain. A file or a Redis
+        collection is deleted whole and counts as one key. Locks and other internal rows are left
+        alone.
 
         If a step fails, its error is raised as by `delete`, and `error.deleted` is the number of
         keys deleted until then. Call the method again to delete the rest.
@@ -1077,6 +1083,7 @@ class Clerk:
 
         Every key that exists throughout the listing is returned, and no key is returned twice. The
         listing is not a snapshot, however: each page reflects the time at which it was read.
+        Internal rows, such as lock claims and the segments of Redis collections, are left out.
 
         Args:
             prefix: The prefix of the keys to list. By default, all keys are listed.
@@ -1151,12 +1158,10 @@ class Clerk:
             TooStale: No replica is known to be fresh enough for the next step.
             Unavailable: The next step did not finish in time.
         """
-        from shardkv.client.counting import count_keys
-
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
         options = ReadArguments(False, consistency, max_age, session, timeout)
-        return await count_keys(self._lists, selection, self._lists.options(selection, options))
+        return await self._lists.count(selection, self._lists.options(selection, options))
 
     async def usage(
         self,
@@ -1610,6 +1615,36 @@ class Clerk:
         row: Row = await self._operations.run(pending, timeout)
         return row
 
+    async def list_stored(
+        self, prefix: bytes = b"", *, limit: int | None = None, values: bool = False
+    ) -> AsyncIterator[Listed]:
+        """Like `list`, but include internal rows other than those of files."""
+        selection = select(prefix)
+        options = self._lists.options(selection, _KEYS_ONLY._replace(values=values))
+        async for rows in self._lists.stored_chunks(selection, options, None, limit):
+            for row in rows:
+                yield row
+
+    async def is_internal(self, key: bytes, value: bytes) -> bool:
+        """Return whether a row that has just been read is one that bulk operations leave out."""
+        return await self._lists.is_internal(
+            key, value, self._lists.options(select(b""), _KEYS_ONLY)
+        )
+
+    async def count_deletable(self, keys: "KeyRange", timeout: float | None) -> int:
+        """Return how many keys a range delete would delete."""
+        selection = select(*keys)
+        options = self._lists.options(selection, _KEYS_ONLY._replace(timeout=timeout))
+        return await self._lists.count(selection, options, keys.deletes)
+
+    async def delete_listed(
+        self, keys: "KeyRange", delete: "DeleteRows", timeout: float | None
+    ) -> None:
+        """Delete what a range delete would, but pass the users' keys to `delete` in batches."""
+        from shardkv.client.row_delete import RowDeleter  # Imported on first use.
+
+        await RowDeleter(self, self._lists, keys, delete, timeout).delete_all()
+
     async def near_row_of(self, key: bytes, timeout: float | None = None) -> Row:
         """Read a key as `row_of` does, but from any replica however stale. For write-once keys."""
         pending = ReadPending(self._loop.create_future(), encode_key(key), _ANY_AGE, None)
@@ -1783,6 +1818,12 @@ class Clerk:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
         return self._txn[method]
 
+    @cached_property
+    def _lists(self) -> "UserLists":
+        from shardkv.client.user_keys import UserLists  # Imported on first use.
+
+        return UserLists(self._operations.network, self._routing, self._default_timeout)
+
     def _delete_all(
         self,
         keys: "KeyRange",
@@ -1796,7 +1837,8 @@ class Clerk:
         if self._range_deletes is None:
             self._range_deletes = self._operations.sibling_engine(RangeDeleteEngine)
         session = check_session(session, self._cluster)
-        return RangeDelete(self._range_deletes, keys, progress, session, timeout).run()
+        engine = self._range_deletes
+        return RangeDelete(engine, self, self._lists, keys, progress, session, timeout).run()
 
     def _ttl_client(self, is_fine: bool = False) -> "TtlClient":
         """Return the client for TTL operations, or for those that need feature level 4."""

@@ -1,13 +1,10 @@
 """Decides which listed rows an export contains, in any format, and counts the others."""
 
 from collections import Counter
-from contextlib import suppress
 
 from shardkv.client.stores import KeyStore
-from shardkv.errors import NotAllowed
 from shardkv.interchange.omissions import Omission, omission_of
-from shardkv.interchange.redis_segments import home_of_key, parse_head, parse_segment
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.interchange.redis_segments import home_of_key, parse_head
 from shardkv.protocol.lists import Listed
 
 
@@ -40,7 +37,7 @@ class ExportFilter:
             self._homes_with_head.add(head.home)
         if not self.admits_ttl(ttl):
             return False
-        if (why := omission_of(key, ttl)) is not None:
+        if (why := omission_of(key, value, ttl)) is not None:
             self.omit(why)
         return why is None
 
@@ -66,21 +63,6 @@ class ExportFilter:
 
 
 async def collection_home(store: KeyStore, key: bytes, value: bytes) -> bytes | None:
-    """Return the home if a stored row is a segment or a home, and None if it only has such a name.
-
-    A home's value is an ordinary string. The proof is a head that refers to it, or a segment.
-    """
-    if (segment := parse_segment(key, value)) is not None:
-        return segment[0]
-    if home_of_key(key) != key or len(value) > KEY_BYTES_MAX:
-        return None
-    if value:
-        with suppress(NotAllowed):  # The value may be any text, and the segments are proof too.
-            owner, _ = await store.row_of(value)
-            if (head := parse_head(owner or b"")) is not None and head.home == key:
-                return key
-    if len(key) < KEY_BYTES_MAX:
-        page = await store.list_page(key + b"/", limit=1, values=True)
-        if any(parse_segment(row.key, row.value or b"") for row in page.rows):
-            return key
-    return None
+    """Return the home if a stored row is a segment or a home, rather than only named like one."""
+    home = home_of_key(key)
+    return home if home is not None and await store.is_internal(key, value) else None

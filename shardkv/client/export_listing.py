@@ -3,41 +3,20 @@
 One marks the keys without a TTL (`protocol/export_pages.py`), and one finds their siblings.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Any
 
-from labrpc.transport import Address
-from raft.types import GroupId
-from shardkv.client.engine.redirects import RetryAction
-from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, SortedRun, scan_visible
+from shardkv.client.listing import ListOptions, Lists, scan_visible
 from shardkv.client.stores import KeyStore
+from shardkv.client.user_keys import ExportFetcher
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.export_pages import LIST_EXPORT, decode_export_page
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
-
-
-class _ExportFetcher(PageFetcher):
-    """Fetches pages with `list.export`, or with `list` once a node has proved too old for it."""
-
-    _method = LIST_EXPORT
-
-    def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
-        return self._method, encode_list(frame)
-
-    def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
-        return super()._decode(method, body, shards) if method == LIST else decode_export_page(body)
-
-    def _on_unsupported(
-        self, gid: GroupId, to: Address, members: Sequence[Address]
-    ) -> tuple[SortedRun, RetryAction]:
-        self._method = LIST
-        return NO_RUN, RetryAction.RETRY_NOW
+from shardkv.protocol.lists import Listed
 
 
 async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[Listed]:
     """See `Clerk.list_for_export`."""
-    pages = _ExportFetcher(lists.network, options)
+    pages = ExportFetcher(lists.network, options)
     shards = await lists.shards_of(pages, options.prefix)
     async for rows in scan_visible(pages, shards, options.prefix):
         for row in rows:

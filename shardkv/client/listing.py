@@ -543,6 +543,11 @@ class Lists:
         pinned = pinned_shard(self._routing or SlotRouting(nshards), prefix)
         return [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
 
+    async def shards_of_keys(self, pages: PageFetcher, keys: Sequence[bytes]) -> list[ShardId]:
+        """Return the shards of these keys."""
+        routing = self._routing or SlotRouting(await pages.shard_count())
+        return sorted({routing(key) for key in keys})
+
     async def rows(
         self, selection: Selection, after: bytes | None, limit: int | None, arguments: ReadArguments
     ) -> AsyncIterator[Listed]:
@@ -553,15 +558,28 @@ class Lists:
             raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
         if limit is not None:
             _check_limit(limit)
-        options = self.options(selection, arguments)
+        async for chunk in self.chunks(selection, self.options(selection, arguments), after, limit):
+            for row in chunk:
+                yield row
+
+    def chunks(
+        self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
+    ) -> AsyncIterator[Sequence[Listed]]:
+        """Yield the entries of a listing. `UserLists` overrides this to drop internal rows."""
+        return self.stored_chunks(selection, options, after, limit)
+
+    async def stored_chunks(
+        self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
+    ) -> AsyncIterator[Sequence[Listed]]:
+        """Yield the stored entries. They include all internal rows except those of files."""
+        prefix = selection.prefix
         if selection.bounds == _WHOLE_PREFIX:
             pages = PageFetcher(self.network, options)
             chunks = scan_visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
         else:
             chunks = self._range(selection, options, after, limit)
         async for chunk in chunks:
-            for row in chunk:
-                yield row
+            yield chunk
 
     async def _range(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None

@@ -5,6 +5,10 @@ transferred except one cursor per step. The client sends each shard one step at 
 deduplication of an ordinary write, and adds up the results. A cursor only advances, so the delete
 ends even if other clients keep writing behind it.
 
+A step stops at a row that needs other shards, such as the head of a large Redis collection, and the
+client handles that row (`row_delete.py`). Below feature level 7 the servers would delete segments
+like any other key, so the client then lists the whole range and handles every row.
+
 **Pacing.** A step blocks each replica's event loop for a millisecond or two, so other clients are
 affected by how closely steps follow each other. Full steps are limited to `CONCURRENT_STEPS` and to
 `KEYS_PER_SECOND`, and slow down with the cluster because each waits for an earlier one. The first
@@ -12,19 +16,23 @@ step in each shard is small and many run at once, so that deleting a few keys is
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import to_bytes
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import pinned_shard
+from shardkv.client.row_delete import RowDeleter
 from shardkv.client.selection import select
 from shardkv.client.stores import KeyStore
+from shardkv.client.user_keys import UserLists
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -35,7 +43,9 @@ from shardkv.errors import (
 )
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.kv import Result
+from shardkv.protocol.lists import Listed
 from shardkv.protocol.range_delete_codec import FORMAT, StepResult
+from shardkv.protocol.ranges import prefix_end
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Delete
 
@@ -47,44 +57,11 @@ KEYS_PER_SECOND: Final = 20_000
 _NOT_ENABLED: Final = (
     f"range deletes need feature level {FORMAT}; upgrade every node to version 0.4.0 or later"
 )
+_LEVEL_RISING: Final = "a group has not reached the cluster's feature level yet; retry the delete"
 
 
-class RangeStore(Protocol):
-    """The methods that `KeyRange` needs from a clerk or from its authorizing wrapper."""
-
-    @property
-    def count(self) -> Callable[..., Awaitable[int]]: ...
-    @property
-    def delete_prefix(self) -> Callable[..., Awaitable[int]]: ...
-    @property
-    def delete_range(self) -> Callable[..., Awaitable[int]]: ...
-
-
-class KeyRange(NamedTuple):
-    """The keys that start with `prefix` and satisfy `start <= key < end`."""
-
-    prefix: bytes
-    start: bytes = b""
-    end: bytes | None = None
-
-    @property
-    def is_empty(self) -> bool:
-        return self.end is not None and self.start >= self.end
-
-    async def count_in(self, store: RangeStore, timeout: float | None) -> int:
-        """Return the number of keys in the range, for a dry run or a progress bar."""
-        if self.is_empty:
-            return 0
-        return await store.count(self.prefix, start=self.start, end=self.end, timeout=timeout)
-
-    async def delete_in(
-        self, store: RangeStore, progress: Callable[[int], object], timeout: float | None
-    ) -> int:
-        """Delete the keys of a range that `selected_range` has validated."""
-        how = {"all_keys": True, "progress": progress, "timeout": timeout}
-        if self.start or self.end is not None:
-            return await store.delete_range(self.start, self.end, **how)
-        return await store.delete_prefix(self.prefix, **how)
+class _LevelTooLow(Unavailable):
+    """A group does not accept format 7 yet."""
 
 
 def selected_range(
@@ -142,26 +119,37 @@ class RangeDeleteEngine(Operations):
 
     It has its own frames, so an older node that rejects them does not affect other operations. It
     overrides only how such a rejection is retried and reported.
+
+    Attributes:
+        servers_select: Whether a group has accepted format 7. The cluster's level has then risen,
+            and every other group is about to follow.
     """
+
+    servers_select = False
 
     def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(pending, StepPending):
             code = result.code if isinstance(result, Answer) else None
             pending.is_too_early = code is Code.TOO_EARLY or code is Code.BAD_COMMAND
+            if pending.is_too_early and pending.is_probe:
+                self._fail(pending, _LevelTooLow())
+                return
             if pending.is_too_early:  # The level may be about to rise.
                 self._park(pending)
                 return
         super()._on_rejected(gid, pending, result)
 
     def _on_invalid(self, pending: Pending, message: str) -> None:
-        if isinstance(pending, StepPending) and not pending.maybe_applied:
+        if isinstance(pending, StepPending) and pending.is_probe:
+            self._fail(pending, _LevelTooLow())
+        elif isinstance(pending, StepPending) and not pending.maybe_applied:
             self._fail(pending, Unavailable(f"{_NOT_ENABLED} ({message})"))
         else:
             super()._on_invalid(pending, message)
 
     def _describe_failure(self, pending: Pending) -> str:
         if isinstance(pending, StepPending) and pending.is_too_early:
-            return _NOT_ENABLED
+            return _LEVEL_RISING if pending.defers else _NOT_ENABLED
         return super()._describe_failure(pending)
 
 
@@ -171,6 +159,8 @@ class RangeDelete:
     def __init__(
         self,
         engine: RangeDeleteEngine,
+        store: KeyStore,
+        lists: UserLists,
         keys: KeyRange,
         progress: Callable[[int], object] | None,
         session: ReadSession | None,
@@ -180,7 +170,8 @@ class RangeDelete:
             raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
         self._deleted = 0
         self._engine, self._keys, self._progress = engine, keys, progress
-        self._session, self._timeout = session, timeout
+        self._store, self._session, self._timeout = store, session, timeout
+        self._rows = RowDeleter(store, lists, keys, self._delete_rows, timeout)
         self._loop = asyncio.get_running_loop()
         self._step_slots = asyncio.Semaphore(CONCURRENT_STEPS)
         self._next_start = 0.0  # The loop time at which the next full step may start.
@@ -199,13 +190,29 @@ class RangeDelete:
             config = self._engine.config
             assert config is not None, "the routing is set with the first configuration"
             shards = map(ShardId, range(len(config.shards))) if pinned is None else iter([pinned])
-            await asyncio.gather(*[self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)])
+            if await self._servers_select(pinned or ShardId(0)):
+                workers = [self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)]
+                await asyncio.gather(*workers)
+            else:
+                await self._rows.delete_all()
             if self._failure is not None:
                 raise self._failure
         except ShardKVError as error:
             error.deleted = self._deleted
             raise
         return self._deleted
+
+    async def _servers_select(self, shard: ShardId) -> bool:
+        """Return whether the servers accept format 7. Steps with an empty range change nothing."""
+        if not self._engine.servers_select:
+            try:
+                await self._send(shard, b"", b"", 1)
+            except _LevelTooLow:
+                # This checks the permission for the whole range before any key is deleted.
+                await self._send(shard, b"", b"", 1, defers=False)
+                return False
+            self._engine.servers_select = True
+        return True
 
     async def _delete_shards(self, shards: Iterator[ShardId]) -> None:
         for shard in shards:
@@ -220,21 +227,59 @@ class RangeDelete:
                     resume = await self._step(shard, resume, STEP_KEYS)
 
     async def _step(self, shard: ShardId, start: bytes, keys_max: int) -> bytes | None:
-        """Run one step. Return the start of the next, or None at the end or after any failure."""
-        if self._failure is not None:
-            return None
-        prefix, _, end = self._keys
-        pending = StepPending(self._loop.create_future(), shard, prefix, start, end, keys_max)
-        pending.read_session = self._session
+        """Run one step. Return the start of the next, or None at the end or after any failure.
+
+        A deferred row is followed by a small step at once, so that many of them are not paced as if
+        each were a full step.
+        """
+        resume: bytes | None = start
         try:
-            result: StepResult = await self._engine.run(pending, self._timeout)
-            self._deleted += result.deleted
-            if result.deleted and self._progress is not None:
-                self._progress(self._deleted)
+            while resume is not None and self._failure is None:
+                (deleted, key), is_deferred = await self._send(
+                    shard, resume, self._keys.end, keys_max
+                )
+                self._count(deleted)
+                if key is None or not is_deferred:
+                    return key
+                await self._rows.delete_one(key)
+                resume = key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
+                keys_max = FIRST_STEP_KEYS
         except Exception as error:
             self._fail(error)
-            return None
-        return result.resume
+        return None
+
+    async def _send(
+        self, shard: ShardId, start: bytes, end: bytes | None, keys_max: int, *, defers: bool = True
+    ) -> tuple[StepResult, bool]:
+        future = self._loop.create_future()
+        pending = StepPending(future, shard, self._keys.prefix, start, end, keys_max, defers)
+        pending.read_session = self._session
+        result: tuple[StepResult, bool] = await self._engine.run(pending, self._timeout)
+        return result
+
+    async def _delete_rows(self, rows: Sequence[Listed]) -> None:
+        before = self._deleted
+
+        async def delete(row: Listed) -> None:
+            try:
+                existed = await delete_and_report(
+                    self._store, row.key, self._session, self._timeout, row.version
+                )
+            except ShardKVError as error:
+                self._fail(error)
+            else:
+                self._deleted += existed
+
+        await gather_all(map(delete, rows))
+        if self._deleted > before and self._progress is not None:
+            self._progress(self._deleted)
+        if self._failure is not None:
+            raise self._failure
+
+    def _count(self, deleted: int) -> None:
+        self._deleted += deleted
+        if deleted and self._progress is not None:
+            self._progress(self._deleted)
 
     def _fail(self, error: Exception) -> None:
         if self._failure is None or isinstance(error, OutcomeUnknown):
@@ -242,14 +287,20 @@ class RangeDelete:
 
 
 async def delete_and_report(
-    clerk: KeyStore, key: bytes, session: ReadSession | None, timeout: float | None
+    clerk: KeyStore,
+    key: bytes,
+    session: ReadSession | None,
+    timeout: float | None,
+    expected: int = 0,
 ) -> bool:
     """Delete a key, and return whether it existed at that moment.
 
     Every attempt is conditional and deduplicated, so the one that succeeds proves the answer.
+
+    Args:
+        expected: The version that the key probably has.
     """
     retry_policy = clerk.retry_policy(timeout)
-    expected = 0
     for _ in retry_policy.attempts():
         for _ in range(2):  # The first rejection reveals the version.
             try:

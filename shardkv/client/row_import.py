@@ -119,7 +119,7 @@ class RowImporter:
         return True
 
     async def _put_value(self, key: bytes, value: bytes, ttl: float | None) -> bool:
-        if (why := omission_of(key, ttl)) is not None:
+        if (why := omission_of(key, value, ttl)) is not None:
             return self._omit(why)
         if home_of_key(key) is not None:  # Without its segments, a home looks like any other row.
             stored, _ = await self._store.row_of(key)

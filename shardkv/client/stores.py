@@ -46,6 +46,7 @@ class KeyStore(TransactionStore, Protocol):
     rng: Random
 
     async def row_of(self, key: bytes, timeout: Timeout = ...) -> Row: ...
+    async def is_internal(self, key: bytes, value: bytes) -> bool: ...
     async def put(
         self, key: Data, value: Data, *,
         ttl: Ttl = ..., if_version: int = ..., timeout: Timeout = ...,

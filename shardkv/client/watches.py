@@ -49,6 +49,7 @@ from shardkv.client.listing import (
     pinned_shard,
     scan_visible,
 )
+from shardkv.client.user_keys import UserLists
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
@@ -60,10 +61,11 @@ from shardkv.protocol.change_feed import (
     HistoryLost,
     Shards,
 )
+from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing, SlotRouting
-from shardkv.types import Answer, Row, Version
+from shardkv.types import ABSENT, Answer, Row, Version
 from shardkv.util.backoff import Backoff
 
 WAIT_SECONDS: Final = 15.0
@@ -120,6 +122,7 @@ class Feed:
         self._backoffs: dict[GroupId, Backoff] = defaultdict(partial(Backoff, context.rng))
         self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
+        self._lists = UserLists(context.network, context.routing, PAGE_SECONDS)
         self._long_polls: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
         """The task that long-polls each group, and its shards.
 
@@ -445,11 +448,15 @@ class Feed:
                 self._buffer_changes([state.record_row(Listed(key, row.version, row.value))])
 
     async def _read_with_retry(self, key: bytes) -> Row:
-        """Read a key, retrying transient errors indefinitely."""
+        """Read a key, retrying transient errors indefinitely. An internal row counts as absent."""
         backoff = Backoff(self._context.rng)
         while True:
             try:
-                return await self._context.read(key)
+                row = await self._context.read(key)
+                if self._target.exact or row.value is None or form_of(key) is None:
+                    return row
+                is_internal = await self._lists.is_internal(key, row.value, self._list_options())
+                return ABSENT if is_internal else row
             except ShardKVError as error:
                 if not error.retriable:
                     raise
@@ -572,11 +579,14 @@ class Feed:
             row = await self._context.read(key)
             yield [Listed(key, row.version, row.value)] if row.version else []
             return
-        how = reading(Consistency.LINEARIZABLE, None)
-        options = ListOptions(key, values, how, None, PAGE_SECONDS)
+        options = self._list_options(values)
         pages = PageFetcher(self._context.network, options)
         async for rows in scan_visible(pages, shards, key):
-            yield rows
+            yield await self._lists.without_internal(rows, options, key)
+
+    def _list_options(self, values: bool = False) -> ListOptions:
+        how = reading(Consistency.LINEARIZABLE, None)
+        return ListOptions(self._target.key, values, how, None, PAGE_SECONDS)
 
 
 def _covers_shards(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:

@@ -1,14 +1,11 @@
 """The rows that an export or import leaves out, because alone they would damage other data."""
 
-import re
 from collections import Counter
 from enum import Enum
 from typing import Final
 
-from shardkv.protocol.files import is_chunk_key, is_record_key
-from shardkv.protocol.locks import CLAIM, lock_name
-
-_CLAIM_KEY: Final = re.compile(rb".+%b[0-9a-f]{32}" % CLAIM, re.DOTALL)
+from shardkv.protocol import internal_keys
+from shardkv.protocol.internal_keys import Form, Verdict, form_of
 
 
 class Omission(Enum):
@@ -23,20 +20,31 @@ class Omission(Enum):
     SIBLINGS = "siblings outside the prefix; `shardkv export` includes them in its default format"
     CLAIMS = "lock claims, which are valid only for the clients that made them"
     CHUNKS = "internal rows of stored files"
+    GATEWAY = "pub/sub messages and other internal rows of Redis gateways"
 
 
-def omission_of(key: bytes, ttl: float | None) -> Omission | None:
-    """Return why a key is never exported or imported, or None if it may be.
+OMISSIONS: Final[dict[Form, Omission]] = {
+    # A chunk must keep the TTL that the writer or the garbage collector of its file gave it.
+    internal_keys.FILE_ROW: Omission.CHUNKS,
+    # Subscribers would receive an imported message again.
+    internal_keys.PUBSUB_ROW: Omission.GATEWAY,
+    internal_keys.SWEEPER: Omission.GATEWAY,
+    # Rewriting a claim changes its version, which takes the lock from its holder. Restoring a
+    # released claim blocks the lock until the claim expires.
+    internal_keys.LOCK_CLAIM: Omission.CLAIMS,
+    # These are exported and imported only together with their head.
+    internal_keys.SEGMENT: Omission.SEGMENTS,
+    internal_keys.HOME: Omission.SEGMENTS,
+}
+"""How the internal rows of each form are reported."""
 
-    Rewriting a claim changes its version, which takes the lock from its holder. Restoring a
-    released claim blocks the lock until the claim expires. A chunk must keep the TTL that the
-    writer or the garbage collector of its file gave it.
-    """
-    if ttl is not None and _CLAIM_KEY.fullmatch(key) and lock_name(key) is not None:
-        return Omission.CLAIMS
-    if is_chunk_key(key) or is_record_key(key):
-        return Omission.CHUNKS
-    return None
+
+def omission_of(key: bytes, value: bytes, ttl: float | None) -> Omission | None:
+    """Return why a row is never exported or imported by itself, or None if it may be."""
+    form = form_of(key)
+    if form is None or form.classify(key, value, ttl is not None) is not Verdict.INTERNAL:
+        return None
+    return OMISSIONS[form]
 
 
 def warnings_for(omitted: Counter[Omission]) -> list[str]:

@@ -14,9 +14,9 @@ from shardkv.protocol.redis_legacy_lists import Parts, SegmentRange
 from shardkv.protocol.redis_segments import (
     DECODE_ERRORS,
     LEGACY_HEAD,
-    MARK,
     NODE,
     TREE_HEAD,
+    is_segment_value,
     parse_segment_key,
 )
 
@@ -24,10 +24,6 @@ _BEFORE_HOME: Final = re.compile(
     rb"%b|%b\xc4.(?:hash|set|zset|list|stream)" % (LEGACY_HEAD, TREE_HEAD), re.DOTALL
 )
 """The start of a head, which continues with its home and its own key."""
-_SEGMENT: Final = re.compile(
-    rb"%b|%b(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH" % (NODE, MARK), re.DOTALL
-)
-"""The start of a tree node, or of a list segment of version 0.3.0."""
 _BRANCH: Final = NODE + b"\x92"
 _UNREADABLE: Final = -1
 """Stands for the segments of a malformed head or branch. No segment has this number."""
@@ -114,7 +110,7 @@ def parse_head(value: bytes) -> Head | None:
 
 def parse_segment(key: bytes, value: bytes) -> tuple[bytes, int] | None:
     """Return the home and the number of a segment, or None for any other row."""
-    found = parse_segment_key(key) if _SEGMENT.match(value) else None
+    found = parse_segment_key(key) if is_segment_value(value) else None
     return None if found is None or found[1] is None else (found[0], found[1])
 
 

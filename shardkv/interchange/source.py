@@ -84,7 +84,7 @@ class Source:
             self.survey.add(key, value, line)
             self.rows += 1
             has_ttl = has_ttl or ttl is not None
-            if parse_segment(key, value) is None and omission_of(key, ttl) is None:
+            if parse_segment(key, value) is None and omission_of(key, value, ttl) is None:
                 yield key
         if count := self.empty_keys:
             warn(f"skipped {count} rows with an empty key, the first on line {first_empty}")

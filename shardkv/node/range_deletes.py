@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from shardkv.client.range_delete import KeyRange
+from shardkv.client.key_range import KeyRange
 from shardkv.errors import InvalidArgument
 from shardkv.node.auth.authorized_store import Store
 

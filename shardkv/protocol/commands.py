@@ -285,7 +285,8 @@ class DeleteRange(NamedTuple):
     """One step of a range delete in one shard (`statemachine/range_delete.py`).
 
     It deletes the first `keys_max` keys that start with `prefix` and satisfy `start <= key < end`.
-    If `end` is None, the range has no upper bound. The other fields are as in `Mutation`.
+    If `end` is None, the range has no upper bound. With `defers`, which is format 7, it stops at
+    a row that the client must handle. The other fields are as in `Mutation`.
     """
 
     shard: ShardId
@@ -296,13 +297,15 @@ class DeleteRange(NamedTuple):
     start: bytes
     end: bytes | None
     keys_max: int
+    defers: bool = False
 
     @property
     def digest(self) -> bytes:
         """A digest like `Mutation.digest`."""
         end_length = -1 if self.end is None else len(self.end)
         lengths = (self.keys_max, len(self.prefix), len(self.start), end_length)
-        hasher = blake2b(b"range %d %d %d %d " % lengths, digest_size=8)
+        kind = b"deferring range " if self.defers else b"range "
+        hasher = blake2b(kind + b"%d %d %d %d " % lengths, digest_size=8)
         hasher.update(self.prefix + self.start + (self.end or b""))
         return hasher.digest()
 

@@ -16,7 +16,6 @@ first, or after `wait_ms`. Older nodes do not implement these methods. In that c
 the response is UNKNOWN, the caller must list the keys instead.
 """
 
-import re
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -24,19 +23,12 @@ from raft.types import GroupId
 from shardkv.limits import KEY_BYTES_MAX, KIB
 from shardkv.protocol.change_feed import WAIT_MS_MAX
 from shardkv.protocol.fields import blob, group_id, integer, uint
+from shardkv.protocol.internal_keys import CLAIM as CLAIM
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 
 LOCKS: Final = "admin.locks"
-CLAIM: Final = b"/lock/"
-"""The separator between the lock name and the contender in a claim's key."""
 LISTED_LOCKS_MAX: Final = 500
 """Maximum number of locks listed in one response."""
-_CLAIM_KEY: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
-
-
-def is_claim(key: bytes) -> bool:
-    """Return whether the key belongs to a lock's holder or waiter. Range deletes skip these."""
-    return _CLAIM_KEY.fullmatch(key) is not None
 
 
 class LockInfo(NamedTuple):

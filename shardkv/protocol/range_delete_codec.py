@@ -1,25 +1,28 @@
-"""Encoding of command format 6, which range deletes use, and of the result of one step.
+"""Encoding of command formats 6 and 7, which range deletes use, and of the result of one step.
 
     [6, 13]                                                           Raise, to level 6
     [6, 42, shard, session, seq, floor, prefix, start, end or nil,
             keys_max]                                                 DeleteRange
+    [7, 13]                                                           Raise, to level 7
+    [7, 42, the same fields]                                          DeleteRange that defers rows
 
-A Chunk uses format 6 if its source group is at feature level 6.
+A Chunk uses format 6 or 7 if its source group is at that feature level.
 
 A result consists of integers, so that sessions can record it. The first is the number of keys
 deleted. Any others hold the key at which the next step starts, 7 bytes each after a leading 1 byte.
+In format 7, a final 0 means that this key is deferred: the client must handle it, and then continue
+after it.
 """
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
 
 from shardkv.limits import DELETE_KEYS_MAX, FACTS_MAX, KEY_BYTES_MAX
-from shardkv.protocol.commands import DeleteRange
+from shardkv.protocol.commands import Command, DeleteRange
 from shardkv.protocol.fields import (
-    Codec,
+    array,
     blob,
     check_floor,
-    codec,
     optional,
     session_id,
     shard_id,
@@ -27,8 +30,10 @@ from shardkv.protocol.fields import (
 )
 
 FORMAT: Final = 6
+DEFERRING_FORMAT: Final = 7
+_DELETE_RANGE: Final = 42
 _WORD_BYTES: Final = 7
-assert 2 + KEY_BYTES_MAX // _WORD_BYTES <= FACTS_MAX, "the longest key must fit in a result"
+assert 3 + KEY_BYTES_MAX // _WORD_BYTES <= FACTS_MAX, "the longest key must fit in a result"
 
 
 class StepResult(NamedTuple):
@@ -39,10 +44,16 @@ class StepResult(NamedTuple):
     """The `start` of the next step, or None if the shard has no more keys in the range."""
 
 
-def encode_step(result: StepResult) -> tuple[int, ...]:
+def encode_step(result: StepResult, is_deferred: bool = False) -> tuple[int, ...]:
     key = result.resume or b""
     words = [b"\1" + key[at : at + _WORD_BYTES] for at in range(0, len(key), _WORD_BYTES)]
-    return (result.deleted, *[int.from_bytes(word, "big") for word in words])
+    facts = (result.deleted, *[int.from_bytes(word, "big") for word in words])
+    return (*facts, 0) if is_deferred else facts
+
+
+def is_deferred_step(facts: Sequence[int]) -> bool:
+    """Return whether the client must handle the key at which a step ended."""
+    return len(facts) > 1 and facts[-1] == 0
 
 
 def decode_step(facts: Sequence[int]) -> StepResult:
@@ -50,11 +61,28 @@ def decode_step(facts: Sequence[int]) -> StepResult:
     return StepResult(facts[0], b"".join(words) or None)
 
 
-PLAIN: Final[tuple[Codec, ...]] = (
-    codec(
-        DeleteRange, FORMAT, 42, shard_id, session_id, uint("seq", 1), uint("floor"),
-        blob("prefix", KEY_BYTES_MAX), blob("start", KEY_BYTES_MAX),
-        optional(blob("end", KEY_BYTES_MAX)), uint("keys_max", 1, DELETE_KEYS_MAX),
-        rule=check_floor,
-    ),
+def format_of(command: DeleteRange) -> int:
+    return DEFERRING_FORMAT if command.defers else FORMAT
+
+
+def _fields(command: DeleteRange) -> tuple[Any, ...]:
+    return (format_of(command), _DELETE_RANGE, *command[:-1])
+
+
+_read: Final = array(
+    DeleteRange, shard_id, session_id, uint("seq", 1), uint("floor"),
+    blob("prefix", KEY_BYTES_MAX), blob("start", KEY_BYTES_MAX),
+    optional(blob("end", KEY_BYTES_MAX)), uint("keys_max", 1, DELETE_KEYS_MAX),
+    rule=check_floor,
 )  # fmt: skip
+
+
+def _decode(fields: list[Any]) -> DeleteRange:
+    return _read(fields[2:])._replace(defers=fields[0] == DEFERRING_FORMAT)
+
+
+FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {DeleteRange: _fields}
+DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
+    (FORMAT, _DELETE_RANGE): _decode,
+    (DEFERRING_FORMAT, _DELETE_RANGE): _decode,
+}

@@ -5,6 +5,7 @@ request           [the fields of a `list` request, ..., start, end or nil, rever
                   delimiter, depth]
 `list.range`      the response of `list`
 `count`           [the fields of a `list` response, ..., count]
+`count.user`      [the fields of a `count` response, ..., [row, ...]]
 ================  ==========================================================================
 
 These are separate methods, so a node that predates them rejects the call with UNIMPLEMENTED and
@@ -20,26 +21,35 @@ shards that it did not reach with REPLY_FULL. At most one shard is counted in pa
 that more keys follow, and the response's only row is the last key counted. The response covers
 exactly the keys between each accepted shard's cursor and that key or the end of the range. The
 client advances the cursors only when it adds the count, so no retry counts a key twice.
+
+`count` includes internal rows, and only older clients use it. `count.user` counts the keys that
+have none of the forms in `internal_keys.py`. It returns the others, except for those that the
+replica can prove to be internal. A returned row has a value only if the replica could not decide.
 """
 
 from typing import Any, Final, NamedTuple
 
 from shardkv.limits import KEY_BYTES_MAX, KIB
-from shardkv.protocol.fields import blob, flag, optional, uint
+from shardkv.protocol.fields import blob, flag, list_of, optional, uint
 from shardkv.protocol.kv import BadFrame, message, pack
 from shardkv.protocol.lists import (
     LIST_BYTES_MAX,
     LIST_FIELDS,
     REPLY_FIELDS,
+    Listed,
     ListFrame,
     ListReply,
     ShardPage,
+    decode_listed,
     list_fields,
     reply_fields,
 )
 
 LIST_RANGE: Final = "list.range"
 COUNT: Final = "count"
+COUNT_USER_KEYS: Final = "count.user"
+OTHERS_MAX: Final = 128
+"""Maximum number of rows in a `count.user` response, each of which has up to 8 KiB."""
 BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
 """Maximum size of `start` and `end`. The extra byte allows `key + b"\\0"` for every key."""
 
@@ -113,6 +123,8 @@ class CountReply(NamedTuple):
 
     page: ListReply
     keys: int = 0
+    others: tuple[Listed, ...] = ()
+    """The rows that only `count.user` returns. They are not included in `keys`."""
 
 
 def encode_range(frame: RangeFrame) -> bytes:
@@ -145,3 +157,16 @@ def _count_reply(*fields: Any) -> CountReply:
 
 
 decode_count_reply: Final = message(_count_reply, *REPLY_FIELDS, uint("count"))
+
+
+def encode_user_count_reply(reply: CountReply) -> bytes:
+    return pack((*reply_fields(reply.page), reply.keys, reply.others))
+
+
+def _user_count_reply(*fields: Any) -> CountReply:
+    return _count_reply(*fields[:-1])._replace(others=fields[-1])
+
+
+decode_user_count_reply: Final = message(
+    _user_count_reply, *REPLY_FIELDS, uint("count"), list_of("rows", decode_listed, 0, OTHERS_MAX)
+)

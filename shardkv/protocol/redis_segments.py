@@ -41,6 +41,20 @@ NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}%b/" % INFIX) - 16 - 19
 DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException)
 """What decoding raises for bytes that another program wrote."""
 _NAME: Final = re.compile(rb"(\{.*\}%b[0-9a-f]{16})(?:/([0-9]{1,19}))?" % INFIX, re.DOTALL)
+_SEGMENT: Final = re.compile(
+    rb"%b|%b(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH" % (NODE, MARK), re.DOTALL
+)
+"""The start of a tree node, or of a list segment of version 0.3.0."""
+
+
+def is_segment_value(value: bytes) -> bool:
+    """Return whether a value starts like a segment."""
+    return _SEGMENT.match(value) is not None
+
+
+def is_head_of(value: bytes | None, home: bytes) -> bool:
+    """Return whether a value is a head that refers to this home."""
+    return value is not None and value.startswith((TREE_HEAD, LEGACY_HEAD)) and home in value
 
 
 def is_segment_key(name: bytes) -> bool:

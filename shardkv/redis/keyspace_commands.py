@@ -64,7 +64,7 @@ class KeyspaceScanner:
         listed = await self._kv.list_page(prefix, after=after or None, limit=limit, values=values)
         rows = list(listed.rows)
         resume_after = rows[-1].key if rows and listed.token else b""
-        if not db:
+        if not db:  # Native clients can write keys that `store_key` would reject.
             rows = [row for row in rows if not is_segment_key(row.key)]
             for low, high in ((OTHER_DATABASES, OTHER_DATABASES_END), (INTERNAL, INTERNAL_END)):
                 if any(low <= row.key <= high for row in rows):

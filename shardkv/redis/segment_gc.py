@@ -32,6 +32,7 @@ from typing import Final
 from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.internal_keys import SWEEPER_KEY
 from shardkv.protocol.redis_segments import is_home_of, key_of_home, parse_segment_key, segment_key
 from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
@@ -43,8 +44,6 @@ from shardkv.util.text import quoted
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
 RECHECK_SECONDS: Final = 600.0
-SWEEPER: Final = b"\0\xffsweeper"
-"""The gateway that creates this key runs the sweep. The key expires when the next sweep is due."""
 DELETED_AT_ONCE: Final = 256
 READ_AT_ONCE: Final = 32
 ATTEMPTS: Final = 8
@@ -64,7 +63,7 @@ async def sweep_forever(kv: StoreClient) -> None:
         try:
             if not await can_list(kv, b"{"):  # Claiming the sweep would block other gateways.
                 continue
-            await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
+            await kv.put(SWEEPER_KEY, b"", if_version=0, ttl=SWEEP_SECONDS)
             if suspects := await find_orphans(kv, b"{"):
                 await asyncio.sleep(RECHECK_SECONDS)
                 for home, segments in suspects.items():
@@ -85,7 +84,8 @@ async def sweep(kv: StoreClient, prefix: bytes) -> None:
 async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:
-        await kv.list_page(prefix, limit=1)
+        async for _ in kv.list_stored(prefix, limit=1):
+            pass
     except NotAllowed:
         return False
     return True
@@ -103,7 +103,7 @@ async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes
     A home that is itself the only garbage has no orphans.
     """
     listed: dict[bytes, list[bytes]] = {}
-    async for row in kv.list(prefix):
+    async for row in kv.list_stored(prefix):
         if (found := parse_segment_key(row.key)) is not None:
             listed.setdefault(found[0], []).append(row.key)
     orphans = {}

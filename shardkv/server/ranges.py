@@ -10,9 +10,11 @@ from typing import Final
 
 from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
+from shardctrler.types import ShardId
+from shardkv.protocol.internal_keys import Verdict, form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListReply, ShardPage
-from shardkv.protocol.ranges import Bounds, CountReply, Descending, RangeFrame
+from shardkv.protocol.ranges import OTHERS_MAX, Bounds, CountReply, Descending, RangeFrame
 from shardkv.server.group import GroupServer
 from shardkv.server.reads import (
     SCAN_BYTES_MAX,
@@ -48,15 +50,22 @@ async def serve_range(server: GroupServer, frame: RangeFrame) -> ListReply:
     return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
 
 
-async def serve_count(server: GroupServer, frame: RangeFrame) -> CountReply:
-    """Count keys in the requested shards until the budget of one request is used."""
+async def serve_count(
+    server: GroupServer, frame: RangeFrame, *, user_keys: bool = False
+) -> CountReply:
+    """Count keys in the requested shards until the budget of one request is used.
+
+    Args:
+        user_keys: Whether the request is `count.user` rather than `count`.
+    """
     if frame.bounds.reverse or frame.bounds.delimiter:
         raise BadFrame("a count cannot be reversed or have a delimiter")
     if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return CountReply(rejection)
     machine, reader = server.machine, server.replica.store.reader
     parts, spans, positions = served_spans(server, frame.page, _spans(server, frame))
-    count, bytes_left = 0, SCAN_BYTES_MAX
+    count, with_form, bytes_left = 0, 0, SCAN_BYTES_MAX
+    others: list[Listed] = []
     cursor: tuple[Listed, ...] = ()
     for position, (lo, hi) in zip(positions, spans, strict=True):
         shard = frame.page.cursors[position].shard
@@ -68,18 +77,45 @@ async def serve_count(server: GroupServer, frame: RangeFrame) -> CountReply:
         if locked is not None and not head.rows:
             parts[position] = LOCKED
             continue
-        count, bytes_left = count + len(head.rows), bytes_left - head.size
-        more = locked is not None or not head.is_complete
+        rows = head.rows
+        if user_keys:
+            rows, found = _set_forms_aside(server, shard, rows, others)
+            with_form += found
+        count, bytes_left = count + len(rows), bytes_left - head.size
+        more = locked is not None or not head.is_complete or len(others) == OTHERS_MAX
         parts[position] = ShardPage(machine.epoch(shard), more)
         if more:
-            key, row = head.rows[-1]
+            key, row = rows[-1]
             cursor = (Listed(key, Version(row_version(key, row))),)
         if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
             break
     applied = server.replica.applied
-    return CountReply(
-        ListReply(Status.ANSWERED, machine.config_number, applied, tuple(parts), cursor), count
-    )
+    page = ListReply(Status.ANSWERED, machine.config_number, applied, tuple(parts), cursor)
+    return CountReply(page, count - with_form, tuple(others))
+
+
+def _set_forms_aside(
+    server: GroupServer, shard: ShardId, rows: list[tuple[bytes, bytes]], others: list[Listed]
+) -> tuple[list[tuple[bytes, bytes]], int]:
+    """Add the rows that have a form but are not provably internal to `others`, until it is full.
+
+    Returns:
+        The rows that were examined, and how many of them have a form.
+    """
+    ttls, reader = server.machine.ttl_table(shard), server.replica.store.reader
+    found = 0
+    for at, (key, row) in enumerate(rows):
+        if (form := form_of(key)) is None:
+            continue
+        found += 1
+        value, version = decode_row(key, row)
+        has_ttl = ttls is None or ttls.lookup(reader, key, version) is not None
+        verdict = form.classify(key, value, has_ttl)
+        if verdict is not Verdict.INTERNAL:
+            others.append(Listed(key, version, None if verdict is Verdict.USER else value))
+            if len(others) == OTHERS_MAX:
+                return rows[: at + 1], found
+    return rows, found
 
 
 def _spans(server: GroupServer, frame: RangeFrame) -> list[Range | Answer]:

@@ -9,7 +9,15 @@ from shardctrler.types import ConfigNumber, View
 from shardkv.protocol.export_pages import LIST_EXPORT, encode_export_page
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
-from shardkv.protocol.ranges import COUNT, LIST_RANGE, CountReply, decode_range, encode_count_reply
+from shardkv.protocol.ranges import (
+    COUNT,
+    COUNT_USER_KEYS,
+    LIST_RANGE,
+    CountReply,
+    decode_range,
+    encode_count_reply,
+    encode_user_count_reply,
+)
 from shardkv.protocol.reads import READ, ReadFrame, ReadReply, decode_read, encode_read_reply
 from shardkv.protocol.views import (
     PAGE,
@@ -55,6 +63,7 @@ class ReadService:
         transport.serve(LIST_RANGE, self.list_range)
         transport.serve(LIST_EXPORT, self.list_export)
         transport.serve(COUNT, self.count)
+        transport.serve(COUNT_USER_KEYS, self.count_user_keys)
 
     async def view(self, _: bytes) -> bytes:
         """Return the latest local configuration as a routing hint, unconfirmed by a quorum."""
@@ -124,6 +133,17 @@ class ReadService:
 
         return await self._scan(
             frame.page, answer, lambda page: encode_count_reply(CountReply(page))
+        )
+
+    async def count_user_keys(self, body: bytes) -> bytes:
+        """Serve one step of a count that leaves out internal rows."""
+        frame = decode_or_refuse(decode_range, body)
+
+        async def answer(server: GroupServer) -> bytes:
+            return encode_user_count_reply(await serve_count(server, frame, user_keys=True))
+
+        return await self._scan(
+            frame.page, answer, lambda page: encode_user_count_reply(CountReply(page))
         )
 
     async def _scan(

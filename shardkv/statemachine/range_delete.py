@@ -12,38 +12,97 @@ A step has the following properties:
    client may already have been told that the transaction committed. The step ends before that key.
    If it could make no progress, it is rejected like a single delete, and the client retries.
 5. *It touches only keys that start with `prefix`*, whatever `start` and `end` are, so authorizing
-   the prefix is sufficient. It skips the internal keys of files and the claims of locks.
+   the prefix is sufficient.
+6. *It deletes only users' keys* (`protocol/internal_keys.py`), from feature level 7 on. A command
+   of format 7 stops at a row that needs other shards, and defers it to the client
+   (`client/row_delete.py`). Older clients send format 6 and cannot handle such a row. Their step
+   keeps it if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
 
-Every replica must select the same keys, so the rules in this module are part of command format 6.
+Every replica must select the same keys, so the rules depend only on the command and on the group's
+feature level, which rises through the log. Entries that were logged at level 6 replay as they did.
 """
 
+import re
 from collections.abc import Iterator
-from typing import Final
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from raft.ports import Reader, Rows
 from shardkv.limits import KIB
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.locks import is_claim
-from shardkv.protocol.range_delete_codec import StepResult
-from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, after_prefix, row_version
+from shardkv.protocol.internal_keys import HOME, Verdict, form_of, is_specific
+from shardkv.protocol.range_delete_codec import DEFERRING_FORMAT, FORMAT
+from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_key
+from shardkv.statemachine.rows import (
+    DATA,
+    DATA_KEY_BYTES,
+    ROW_OVERHEAD_BYTES,
+    after_prefix,
+    row_version,
+)
 from shardkv.statemachine.shard import HeldShard
 
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 _OPEN_BRACE: Final = ord("{")
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
+_HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
+_CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
 
 
-def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult | None:
+class _Action(Enum):
+    DELETE = auto()
+    SKIP = auto()
+    DEFER = auto()
+
+
+class Step(NamedTuple):
+    """What one command does."""
+
+    keys: list[bytes]
+    """The keys to delete."""
+    highest: int
+    """The highest version among them."""
+    resume: bytes | None
+    is_deferred: bool
+
+
+def delete_step(held: HeldShard, command: DeleteRange, rows: Rows, level: int) -> Step | None:
     """Delete the first keys of the range. Return None if a lock prevents any progress."""
+    step = _plan_step(held, command, rows, level)
+    if step is not None:
+        held.record_deleted_version(step.highest, rows)
+        base, is_tracking = held.data_prefix, held.history.tracks_any
+        for key in step.keys:
+            rows.delete(base + key)
+            if is_tracking:
+                held.add_tombstone(key, rows)
+    return step
+
+
+def would_damage_collection(held: HeldShard, command: DeleteRange, rows: Reader) -> bool:
+    """Return whether a step, if applied now at level 6, may delete a segment or a home."""
+    step = _plan_step(held, command, rows, FORMAT)
+    if step is None:
+        return False
+    for key in filter(is_segment_key, step.keys):
+        row = rows.get(held.data_prefix + key) or b""
+        if _action(held, command, rows, DEFERRING_FORMAT, key, row) is not _Action.DELETE:
+            return True
+    return False
+
+
+def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) -> Step | None:
     base = held.data_prefix
     lo = base + max(command.prefix, command.start)
     hi = held.prefix + after_prefix(DATA + command.prefix)
     if command.end is not None:
         hi = min(hi, base + command.end)
     txns = held.txns
-    locked = [key for key in txns.write_locks if lo <= base + key < hi and not _is_protected(key)]
+    locked = [
+        key for key in txns.write_locks if lo <= base + key < hi and _may_be_deleted(key, level)
+    ]
     resume = min(locked) if locked else None
     if resume is not None:
         hi = base + resume
@@ -58,7 +117,10 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
         if examined == command.keys_max or bytes_left <= 0:
             resume = key
             break
-        if not (_OPEN_BRACE in key and _is_protected(key)):
+        action = _action(held, command, rows, level, key, row)
+        if action is _Action.DEFER:
+            return Step(to_delete, highest, key, True)
+        if action is _Action.DELETE:
             if has_locks and txns.is_locked(key):
                 resume, is_blocked = key, True
                 break
@@ -68,20 +130,38 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
                 highest = version
         examined += 1
         bytes_left -= len(row)
-    if is_blocked and not examined:
-        return None
-
-    held.record_deleted_version(highest, rows)
-    is_tracking = held.history.tracks_any
-    for key in to_delete:
-        rows.delete(base + key)
-        if is_tracking:
-            held.add_tombstone(key, rows)
-    return StepResult(len(to_delete), resume)
+    return None if is_blocked and not examined else Step(to_delete, highest, resume, False)
 
 
-def _is_protected(key: bytes) -> bool:
-    return key.startswith(HIDDEN) or is_claim(key)
+def _action(
+    held: HeldShard, command: DeleteRange, rows: Reader, level: int, key: bytes, row: bytes
+) -> _Action:
+    """Decide what happens to a row in the range."""
+    if level == FORMAT:
+        return _Action.DELETE if _may_be_deleted(key, level) else _Action.SKIP
+    form = form_of(key)
+    if form is not None and form.level <= level:
+        # The client removes the segments of a home whose head is gone. It also knows the whole
+        # range, whereas `start` is only a cursor.
+        needs_range = form.original is not None and not is_specific(command.prefix)
+        if command.defers and (form is HOME or needs_range):
+            return _Action.DEFER
+        has_ttl = held.ttls.lookup(rows, key, row_version(key, row)) is not None
+        if form.classify(key, row[ROW_OVERHEAD_BYTES:], has_ttl) is not Verdict.USER:
+            return _Action.SKIP
+    is_head = command.defers and row.startswith(_HEADS, ROW_OVERHEAD_BYTES)
+    return _Action.DEFER if is_head else _Action.DELETE
+
+
+def _may_be_deleted(key: bytes, level: int) -> bool:
+    """Return False if a key's name alone protects it."""
+    if level == FORMAT:
+        is_claim = _OPEN_BRACE in key and _CLAIM_AT_LEVEL_6.fullmatch(key) is not None
+        return not (is_claim or key.startswith(HIDDEN))
+    form = form_of(key)
+    if form is None or form.level > level:
+        return True
+    return form.classify(key, None, None) is not Verdict.INTERNAL
 
 
 def visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -84,7 +84,7 @@ from shardkv.statemachine.idempotency import (
     idempotency_stats,
 )
 from shardkv.statemachine.ownership import OwnedShards
-from shardkv.statemachine.range_delete import delete_step
+from shardkv.statemachine.range_delete import delete_step, would_damage_collection
 from shardkv.statemachine.rows import (
     DATA,
     ROW_OVERHEAD_BYTES,
@@ -487,7 +487,7 @@ class StoreMachine(OwnedShards):
 
     def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
         """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
-        if self.level < range_delete_codec.FORMAT:
+        if self.level < range_delete_codec.format_of(command):
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
             return self._not_served(held)
@@ -497,10 +497,11 @@ class StoreMachine(OwnedShards):
             return self._replay_result(held, command, outcome, rows)
         if outcome is not Verdict.FRESH:
             return self._session_rejection(outcome)
-        result = delete_step(held, command, rows)
-        if result is None:
+        step = delete_step(held, command, rows, self.level)
+        if step is None:
             return LOCKED  # not recorded, so a retry is evaluated again
-        answer = Answer(_OK, range_delete_codec.encode_step(result))
+        result = range_delete_codec.StepResult(len(step.keys), step.resume)
+        answer = Answer(_OK, range_delete_codec.encode_step(result, step.is_deferred))
         self._record_result(held, command, digest, answer, rows)
         return answer
 
@@ -756,7 +757,15 @@ class StoreMachine(OwnedShards):
             return not self._shards[command.shard].txns.has_conflict((), command.writes)
         return bool(command.participants) or not self._has_lock_conflict(command.parts)
 
-    def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit) -> bool:
+    def is_unsafe_at_level(self, rows: Reader, command: DeleteRange) -> bool:
+        """Return whether a new step must wait for level 7, because it would damage a collection."""
+        return (
+            self.level == range_delete_codec.FORMAT
+            and self.is_fresh(rows, command)
+            and would_damage_collection(self._shards[command.shard], command, rows)
+        )
+
+    def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit | DeleteRange) -> bool:
         """Return whether a command is new. A retry must get its result through the log."""
         sessions = self._shards[command.shard].sessions
         digest = command.digest

@@ -9,6 +9,7 @@ deliberately, delete its files first.)
 `store-3-large` was written by 5e3ae49, which stored large values in tables; `store-4` stores them
 in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
+`store-8` is at level 7, and its range deletes have format 7.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 7
+NUMBER = 8
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 

@@ -65,7 +65,12 @@ from shardkv.protocol import admin, hinted_handoff, kv, redis_segments, usage, v
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
-from shardkv.protocol.range_delete_codec import StepResult, decode_step, encode_step
+from shardkv.protocol.range_delete_codec import (
+    StepResult,
+    decode_step,
+    encode_step,
+    is_deferred_step,
+)
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
@@ -157,6 +162,10 @@ RANGES: tuple[store.Command, ...] = (
     store.DeleteRange(ShardId(3), SessionId(8), 5, 4, b"cart/", b"cart/7", b"cart/9", 256),
     store.DeleteRange(ShardId(3), SessionId(8), 6, 4, b"", b"", None, 16),
     store.Raise(6),
+)
+DEFERRING: tuple[store.Command, ...] = (
+    store.DeleteRange(ShardId(3), SessionId(8), 5, 4, b"", b"zone/9", None, 256, defers=True),
+    store.Raise(7),
 )
 LARGE_ID = store.TransactionId(ShardId(3), SessionId(8), 5)
 LARGE: tuple[store.Command, ...] = (
@@ -440,7 +449,8 @@ def samples() -> dict[str, Sample]:
         lambda raw: decode_entry(ENTRY._replace(data=raw)),
         [b"a", b"b"],
     )
-    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED, *RANGES, *LARGE), 1):
+    logged = (*STORE, *FINE, OWNED, *HINTED, *RANGES, *LARGE, *DEFERRING)
+    for number, command in enumerate(logged, 1):
         # The golden file is never edited, so it keeps the name that the class had when it was made.
         kind = "Prolong" if isinstance(command, store.RenewTtls) else type(command).__name__
         name = f"log: store's command {number} {kind}"
@@ -450,6 +460,11 @@ def samples() -> dict[str, Sample]:
         Answer(Code.OK, encode_step(step)).encode(),
         lambda raw: decode_step(decode_answer(raw).facts),
         step,
+    )
+    found["disk: result of a range delete step that defers a key"] = (
+        Answer(Code.OK, encode_step(step, is_deferred=True)).encode(),
+        lambda raw: (decode_step(facts := decode_answer(raw).facts), is_deferred_step(facts)),
+        (step, True),
     )
     for number, order in enumerate(CONTROLLER, 1):
         name = f"log: controller's command {number} {type(order).__name__}"

@@ -48,7 +48,7 @@ def test_a_script_has_its_users_permissions_and_frees_segments(users: Users, kin
     read, add = READ_ALL[kind].format(key).split(), ADD[kind].format(key, "new", 999).split()
 
     def segments() -> list[bytes]:
-        return [row.key for row in ops.list(f"{{{key}}}")]
+        return [row.key for row in ops.list(f"{{{key}}}/list/")]
 
     for replace in (
         ("DEL", key),

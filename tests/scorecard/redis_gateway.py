@@ -58,7 +58,7 @@ _ROWS = (
     (
         "Q11", "the keys of a channel have no hash tag",
         "pubsub.py::test_messages_of_a_channel_keep_their_order",
-        "data.pubsub_messages", 'xffpub{"', 'xffpub("',
+        "data.pubsub_messages", "Final = PUBSUB_PREFIX", 'Final = PUBSUB_PREFIX[:-1] + b"("',
     ),
     (
         "Q14", "a busy gateway never backs off",

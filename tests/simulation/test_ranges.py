@@ -181,10 +181,10 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
     upgraded: list[GroupServer] = []
 
     def unless_old(answer: Any) -> Any:
-        async def answer_if_upgraded(server: GroupServer, frame: Any) -> Any:
+        async def answer_if_upgraded(server: GroupServer, frame: Any, **more: Any) -> Any:
             if server not in upgraded:
                 raise Refused("UNIMPLEMENTED", "unknown method")
-            return await answer(server, frame)
+            return await answer(server, frame, **more)
 
         return answer_if_upgraded
 
@@ -194,8 +194,9 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
     async def story(world: World) -> None:
         clerk = world.clerk
         assert [row.key async for row in clerk.list()] == [b"warm"]
+        assert await clerk.count(timeout=2) == 1, "a count falls back to a listing"
         with pytest.raises(Unavailable, match="does not support ranges or counts"):
-            await clerk.count(timeout=2)
+            await clerk.count(end="a", timeout=2)
         with pytest.raises(Unavailable, match="does not support ranges or counts"):
             await clerk.list_page(end="a", timeout=2)
         upgraded.append(next(s for s in world.cluster.servers(GroupId(1)) if not s.rsm.is_leader))

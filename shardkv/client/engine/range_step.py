@@ -7,15 +7,15 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.operation import Pending
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import DeleteRange, Op
-from shardkv.protocol.range_delete_codec import StepResult, decode_step
+from shardkv.protocol.range_delete_codec import StepResult, decode_step, is_deferred_step
 from shardkv.routing import Routing
 from shardkv.types import Answer
 
 
 class StepPending(Pending):
-    """One `DeleteRange` command. Its future resolves to a `StepResult`."""
+    """One `DeleteRange` command. Its future resolves to a `StepResult` and whether it defers."""
 
-    __slots__ = ("end", "is_too_early", "keys_max", "prefix", "start", "target")
+    __slots__ = ("defers", "end", "is_too_early", "keys_max", "prefix", "start", "target")
 
     def __init__(
         self,
@@ -25,21 +25,28 @@ class StepPending(Pending):
         start: bytes,
         end: bytes | None,
         keys_max: int,
+        defers: bool,
     ) -> None:
         super().__init__(future, prefix, Op.DELETE)
-        self.target, self.keys_max = shard, keys_max
+        self.target, self.keys_max, self.defers = shard, keys_max, defers
         self.prefix, self.start, self.end = prefix, start, end
         self.is_too_early = False  # Whether the last attempt found the feature level too low.
         self.size += len(start) + len(end or b"")
 
+    @property
+    def is_probe(self) -> bool:
+        """Whether this step has an empty range, and only asks whether its format is accepted."""
+        return self.defers and self.end == b""
+
     def locate_shard(self, routing: Routing) -> ShardId:
         return self.target
 
-    def parse_result(self, answer: Answer) -> StepResult:
-        return decode_step(answer.facts)
+    def parse_result(self, answer: Answer) -> tuple[StepResult, bool]:
+        return decode_step(answer.facts), is_deferred_step(answer.facts)
 
     def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
         number = (self.shard, session.number, self.seq, session.floor)
-        return encode(DeleteRange(*number, self.prefix, self.start, self.end, self.keys_max))
+        keys = (self.prefix, self.start, self.end)
+        return encode(DeleteRange(*number, *keys, self.keys_max, self.defers))

@@ -29,6 +29,7 @@ from shardkv.client.engine.arguments import check_seconds, encode_key, to_bytes
 from shardkv.client.watches import CHANGES_PER_FETCH, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
+from shardkv.protocol.internal_keys import form_of
 from shardkv.types import Keep, Row, Version
 from shardkv.util.text import shown
 
@@ -217,6 +218,9 @@ class Cache:
         finally:
             del self._reads[name]
             read.done.set()
+        # The watch does not report internal rows, so nothing would invalidate such an entry.
+        if form_of(name) is not None:
+            return row
         if not read.is_invalidated and self._is_watching and self._watch.knows(name, row.version):
             self._insert(name, _Entry(row, until, ENTRY_BYTES + len(name) + len(row.value or b"")))
         return row

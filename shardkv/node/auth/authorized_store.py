@@ -24,6 +24,7 @@ from shardkv.access.rules import denial_error, require_permission
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListPage
 from shardkv.client.range_delete import key_range, prefix_range
 from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
@@ -184,6 +185,10 @@ class AuthorizedClerk:
     async def count(self, prefix: bytes | str = b"", **options: Any) -> int:
         self._authorize_range(prefix, options)
         return await self.clerk.count(prefix, **options)
+
+    async def count_deletable(self, keys: KeyRange, timeout: float | None) -> int:
+        self.require(LIST, keys.prefix)
+        return await self.clerk.count_deletable(keys, timeout)
 
     async def usage(self, prefix: bytes | str = b"", **options: Any) -> UsageReport:
         self.require(LIST, prefix)

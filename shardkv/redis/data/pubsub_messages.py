@@ -12,9 +12,10 @@ from random import Random
 from typing import Final
 
 from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.internal_keys import PUBSUB_PREFIX
 from shardkv.redis.data.replies import ErrorReply
 
-MESSAGES: Final = b"\0\xffpub{"
+MESSAGES: Final = PUBSUB_PREFIX
 MESSAGE_SECONDS: Final = 30.0
 """TTL of a message, and so the longest disconnection after which subscribers miss nothing.
 

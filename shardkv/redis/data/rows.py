@@ -75,7 +75,7 @@ class SegmentMissing(ErrorReply):
     def __init__(self, home: bytes) -> None:
         super().__init__(
             f"{CHANGED}: keys of this large collection under {quoted(home)} were deleted or "
-            "overwritten, for example by a prefix delete. Use DEL to remove the rest of it"
+            "overwritten by another client. Use DEL to remove the rest of it"
         )
 
 

@@ -58,6 +58,7 @@ backup.open          BACKUP   DEFERRED      audited
 backup.settings      BACKUP   ANSWERED
 backup.still         BACKUP   DEFERRED
 count                KEYS     DEFERRED
+count.user           KEYS     DEFERRED
 ctrl.access          OPERATE  DEFERRED
 ctrl.change          OPERATE  DEFERRED      audited
 ctrl.news            USER     DEFERRED

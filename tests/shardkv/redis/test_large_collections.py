@@ -77,7 +77,7 @@ def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.Monk
         await asyncio.sleep(1)
         assert await client.ask("DEL a b c") == 3
         await asyncio.sleep(1)
-        assert not [row.key async for row in world.kv.list("{")]
+        assert not [row.key async for row in world.kv.list_stored(b"{")]
 
     monkeypatch.setattr(committer, "DROPPED_MAX", 2)
     played(scenario)

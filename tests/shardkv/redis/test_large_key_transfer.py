@@ -119,7 +119,7 @@ async def exported(world: World, prefix: str = "") -> list[Row]:
     selection, exporter = ExportFilter(world.kv, keep_ttl=False), SegmentExporter(world.kv)
     return [
         (row.key, row.value or b"")
-        async for listed in world.kv.list(prefix, values=True)
+        async for listed in world.kv.list_stored(prefix.encode(), values=True)
         if await selection.admits(listed, None)
         async for row, _ in exporter.complete(listed, None)
     ]

@@ -27,7 +27,7 @@ NATIVE_VALUES = [b"", b"k", b"other", b"missing", b'{"a": 1}', b"x" * 5000, MARK
 
 
 async def versions(world: World) -> dict[bytes, int]:
-    return {row.key: row.version async for row in world.kv.list("{")}
+    return {row.key: row.version async for row in world.kv.list_stored(b"{")}
 
 
 @story
@@ -115,14 +115,14 @@ def test_a_collection_whose_home_was_damaged_keeps_its_segments(value: bytes | N
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_prefix_delete_of_segments_gives_an_error_that_del_repairs(kind: str) -> None:
+def test_deleting_segments_by_name_gives_an_error_that_del_repairs(kind: str) -> None:
     async def scenario(world: World) -> None:
         await fill(world.client(), kind, "k")
-        await world.kv.delete_prefix("{k}")
+        await world.kv.delete_many([row.key async for row in world.kv.list("{k}/list/")])
         client = world.client(1)
 
         error = await members(client, kind, "k")
-        assert "'{k}/list/" in error and "prefix delete" in error and "DEL" in error
+        assert "'{k}/list/" in error and "DEL" in error
         assert await client.ask("DEL k") == 1
         await client.ask(ADD[kind].format("k", "new", 1))
         assert await members(world.client(), kind, "k") == ["new"]

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.protocol.internal_keys import SWEEPER_KEY
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis import committer, evaluation, segment_gc, segment_staging
 from shardkv.redis.commands import keys
@@ -271,7 +272,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def stored(world: World) -> dict[bytes, bytes]:
-    rows = [row async for row in world.kv.list(values=True) if row.key != segment_gc.SWEEPER]
+    rows = [row async for row in world.kv.list_stored(values=True) if row.key != SWEEPER_KEY]
     return {row.key: row.value or b"" for row in rows}
 
 

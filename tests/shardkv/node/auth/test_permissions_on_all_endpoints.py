@@ -101,6 +101,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
         export_pages.LIST_EXPORT: lists.encode_list(page),
         ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
+        ranges.COUNT_USER_KEYS: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
         change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
         usage.SCAN: admin.encode(
             usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))
