@@ -10,7 +10,7 @@ import click
 
 from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
-from shardkv.errors import NotAllowed
+from shardkv.errors import NotAllowed, NotLoggedIn
 from shardkv.protocol.lists import Listed
 from shardkv.util.text import quoted
 
@@ -35,10 +35,14 @@ async def with_siblings(
 
     async for row in listing or store.list(prefix, values=values, **options):
         yield row
+    has_begun = False
     try:
         async for row in unlisted_siblings(store, prefix, values, **options):
+            has_begun = True
             yield row
-    except NotAllowed:
+    except NotAllowed as refusal:
+        if has_begun or isinstance(refusal, NotLoggedIn):
+            raise  # The user has lost access, so the listing was cut short.
         if await _accepts_hinted_writes(request, prefix):
             click.echo(
                 "shardkv: warning: any siblings of these keys were left out, because listing them "

@@ -22,7 +22,7 @@ from shardkv.client.recipes.files import Files
 from shardkv.client.row_import import RowImporter
 from shardkv.client.stores import KeyStore
 from shardkv.client.txn.ttl_client import NO_TTL
-from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError
+from shardkv.errors import InvalidArgument, NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.interchange import native
 from shardkv.interchange.omissions import Omission, warnings_for
@@ -272,9 +272,13 @@ async def export_rows(
                 await asyncio.to_thread(out.write, buffer)
                 size, buffer = size + len(buffer), bytearray()
                 advance(count, size)
-        with suppress(NotAllowed):  # The export needs no permission beyond its prefix.
+        try:
             async for _ in unlisted_siblings(store, prefix, False, **read_options):
                 selection.omit(Omission.SIBLINGS)
+        except NotLoggedIn:
+            raise
+        except NotAllowed:
+            pass  # The export needs no permission beyond its prefix.
         buffer += writer.end()
         await asyncio.to_thread(out.write, buffer)
         await asyncio.to_thread(out.finish)
