@@ -37,7 +37,7 @@ from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.client.loop_thread import LoopThread
 from shardkv.client.recipes.files import FileInfo
 from shardkv.client_environment import TLS_KEYS, find_tls
-from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
+from shardkv.errors import Closed, InvalidArgument, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
 from shardkv.settings.sources import environment
@@ -268,6 +268,13 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         except (FileNotFoundError, KeyTooLong):
             return False
         return True
+
+    def isfile(self, path: str) -> bool:
+        # The base class returns False for any error, and `find` then reports no files.
+        try:
+            return bool(self.info(path)["type"] == "file")
+        except (FileNotFoundError, InvalidArgument):
+            return False
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         name = self._strip_protocol(path)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
 from shardkv.client.recipes import files
 from shardkv.client.recipes.files import FileReader, FileWriter
+from shardkv.errors import ShardKVError
 from shardkv.protocol.files import CHUNK_BYTES
 
 if TYPE_CHECKING:
@@ -122,6 +123,15 @@ class Reader(io.BufferedReader):
         super().__init__(_Source(file, on_loop), BUFFER_BYTES)
         self.info = file.info
         self.size = file.size
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Read up to `size` bytes, or the rest. A failed read does not move the position."""
+        begin = self.tell()
+        try:
+            return super().read(size)
+        except ShardKVError:
+            self.seek(begin)  # The base class drops the bytes that it had already collected.
+            raise
 
 
 class _Source(io.RawIOBase):

@@ -824,7 +824,7 @@ class FileReader:
         """Read up to `size` bytes, or the rest of the file if `size` is negative.
 
         Fewer bytes are returned only at the end of the file. This can raise the same errors as
-        `Store.get`.
+        `Store.get`. A failed or canceled read does not move the position, so it can be retried.
 
         Raises:
             FileDamaged: A chunk is missing or corrupt.
@@ -833,8 +833,13 @@ class FileReader:
         """
         end = self.size if size < 0 else min(self.size, self._position + size)
         parts: list[bytes | memoryview] = []
-        while self._position < end:
-            parts.append(await self.read_some(end - self._position, whole=True))
+        begin = self._position
+        try:
+            while self._position < end:
+                parts.append(await self.read_some(end - self._position, whole=True))
+        except BaseException:
+            self._position = begin  # Otherwise a retry would skip the parts that are dropped here.
+            raise
         if len(parts) == 1 and isinstance(parts[0], bytes):
             return parts[0]
         return b"".join(parts)
