@@ -18,6 +18,7 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
+from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS, encode_json
 from shardkv.protocol import admin
@@ -127,6 +128,9 @@ class ClusterMonitor:
 
         The stream has a `log` event for each event numbered above `after`, and a `cluster` event
         for each new snapshot.
+
+        Raises:
+            Unavailable: The monitor has closed, or its poll timed out. The stream has no other end.
         """
         self.watchers += 1
         sent, number = after, -1
@@ -148,6 +152,9 @@ class ClusterMonitor:
                     await asyncio.shield(changed)
         except TimeoutError:
             log.warning("closing an event stream because the cluster poll timed out")
+            raise Unavailable("timed out polling the cluster; reconnect") from None
+        else:
+            raise Unavailable("this node is shutting down; reconnect")
         finally:
             self.watchers -= 1
             self._last_wanted = self._loop.time()
