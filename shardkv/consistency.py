@@ -10,10 +10,9 @@ node.
 """
 
 from enum import Enum
-from math import isfinite
 from typing import Final, NamedTuple
 
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, format_seconds
 
 STALE_SECONDS: Final = 10.0
 """The default `max_age` of a stale read."""
@@ -87,8 +86,10 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
     seconds = STALE_SECONDS if max_age is None else max_age
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise InvalidArgument(f"max_age must be a number of seconds, not {max_age!r:.40}")
-    if not isfinite(seconds) or not 0 <= seconds <= STALE_SECONDS_MAX:
-        raise InvalidArgument(f"max_age must be 0 to {STALE_SECONDS_MAX:g} seconds, not {seconds}")
+    if not 0 <= seconds <= STALE_SECONDS_MAX:  # This also rejects NaN.
+        raise InvalidArgument(
+            f"max_age must be 0 to {STALE_SECONDS_MAX:g} seconds, not {format_seconds(seconds)}"
+        )
     return Reading(chosen, int(seconds * 1000))
 
 

@@ -74,6 +74,14 @@ from shardkv.limits import (
 from shardkv.types import LOCKED, Answer, Code, Version
 
 
+def format_seconds(seconds: int | float) -> str:
+    """Format a caller's duration for a message, even an integer that no float can hold."""
+    try:
+        return f"{seconds:g}"
+    except OverflowError:
+        return "more than 1e+308" if seconds > 0 else "less than -1e+308"
+
+
 class ShardKVError(Exception):
     """Base class of all exceptions that shardkv raises.
 
@@ -177,7 +185,8 @@ class TtlOutOfRange(InvalidArgument):
 
     def __init__(self, seconds: float) -> None:
         super().__init__(
-            f"ttl must be {TTL_SECONDS_MIN:g} to {TTL_SECONDS_MAX:.0f} seconds, not {seconds:g}"
+            f"ttl must be {TTL_SECONDS_MIN:g} to {TTL_SECONDS_MAX:.0f} seconds, "
+            f"not {format_seconds(seconds)}"
         )
         self.seconds = seconds
 

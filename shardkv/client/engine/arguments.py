@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable
+from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable, format_seconds
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -37,6 +37,8 @@ Key = TypeVar("Key", bound=bytes | str)
 T = TypeVar("T")
 
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
+_FLOAT_BITS_MAX: Final = 1023
+"""Integers of up to this many bits can be converted to a float."""
 
 
 def build_write(
@@ -97,8 +99,14 @@ def check_seconds(timeout: object, what: str = "timeout") -> float:
     Args:
         what: The argument's name, for the error message.
     """
-    if isinstance(timeout, int | float):
+    if isinstance(timeout, float):
         return timeout
+    if isinstance(timeout, int):
+        if timeout.bit_length() <= _FLOAT_BITS_MAX:
+            return timeout
+        if what == "timeout" and timeout > 0:  # It is capped, like any other long timeout.
+            return math.inf
+        raise InvalidArgument(f"{what} is out of range: {format_seconds(timeout)} seconds")
     raise InvalidArgument(f"{what} must be a number of seconds, not {type(timeout).__name__}")
 
 
