@@ -14,7 +14,7 @@ import click
 
 from shardkv.cli import hints, output, spellings
 from shardkv.process.startup import reduce_garbage_collection, restore_sigterm, silence_grpc
-from shardkv.settings.env import environment
+from shardkv.settings.env import carriage_return_hint_for, environment
 from shardkv.settings.values import boolean
 from shardkv.version import __version__
 
@@ -361,6 +361,10 @@ def _print_failure(failure: "ErrorReport", command: str, arguments: Sequence[str
     from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, format_report
     from shardkv.util.text import one_line
 
+    # The invisible character may be the cause of a wrong password, a missing file and much else.
+    hint = carriage_return_hint_for(environment())
+    if hint and "carriage return" not in failure.message:
+        failure = failure._replace(hint="; ".join(filter(None, (failure.hint, hint))))
     if spellings.wants_json(arguments):
         text = json.dumps(
             {

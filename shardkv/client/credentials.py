@@ -39,6 +39,7 @@ from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import InvalidArgument, NotLoggedIn
 from shardkv.protocol.access import WHO_AM_I, Identity
 from shardkv.settings import secret_files
+from shardkv.settings.env import carriage_return_hint
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe
 from shardkv.util.pem import has_token
@@ -359,7 +360,9 @@ def login_from_environment(environment: Mapping[str, str]) -> Login | None:
         return parse_login(None, environment.get(USER) or None, password, clear_login=clear)
     except InvalidArgument as error:
         source = f"{USER} and {PASSWORD}" if token is None else TOKEN
-        raise ConfigError(f"{source}: {error}") from None
+        name = USER if token is None else TOKEN
+        hint = carriage_return_hint(name, environment.get(name, ""))
+        raise ConfigError(hint or f"{source}: {error}") from None
     finally:
         token = password = None
 

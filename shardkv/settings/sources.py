@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from shardkv.settings.env import PREFIX
+from shardkv.settings.env import PREFIX, carriage_return_hint
 from shardkv.settings.env import environment as environment
 from shardkv.settings.env import flag as flag
 from shardkv.settings.env import variable as variable
@@ -35,6 +35,8 @@ SETTINGS_FILE: Final = "node.yaml"
 SETTINGS_RULE: Final = "must be a mapping, with lines such as `node: n1`"
 _KUBERNETES_VARIABLE: Final = re.compile(r"_SERVICE_|_PORT(_[0-9]+_|$)", re.ASCII)
 """Matches the variables that Kubernetes sets for each Service."""
+_ENCLOSED: Final = re.compile(r"""(^|,)(".*"|'.*'|\[.*\]) *(,|$)""")
+"""Matches comma-separated text in which one or more items are enclosed in quotes or brackets."""
 
 
 class Settings(NamedTuple):
@@ -83,7 +85,7 @@ def load(
         place = f"{file}" if file is not None else "the settings"
         raise ConfigError(f"{place}: missing required key {', '.join(missing)}")
     config = NodeConfig(**values)
-    warnings = [*config.check(), *_typo_warnings(environment or {})]
+    warnings = [*config.check(), *_typo_warnings(environment or {}), *_quoting_warnings(given)]
     origins = {key: given[key].origin if key in given else "default" for key in TABLE}
     return Settings(config, origins, tuple(warnings))
 
@@ -159,10 +161,27 @@ def _typo_warnings(environment: Mapping[str, str]) -> list[str]:
     return found
 
 
+def _quoting_warnings(given: Mapping[str, RawValue]) -> list[str]:
+    """Return warnings for lists that were accepted with quotes or brackets inside their items.
+
+    `docker run --env-file` passes quotes on, and only the settings file has a syntax for lists. A
+    key may contain these characters, so this is not an error.
+    """
+    return [
+        f"{one.where}: the quotes or brackets in {quote_value(one.joined)} are taken literally, as "
+        f"part of the values of {names_of(key)[0]}. Remove them: a variable or flag takes plain "
+        "comma-separated values, such as cart/,draft/"
+        for key, one in given.items()
+        if TABLE[key].kind.is_list and _ENCLOSED.search(one.joined)
+    ]
+
+
 def _parse_value(key: Key, given: RawValue) -> Any:
     try:
         return key.read(given.text)
     except ValueError as error:
+        if hint := carriage_return_hint(given.where, given.joined):
+            raise ConfigError(hint) from None
         if key.kind is SECRET_FILE:  # the text may be the secret itself
             raise ConfigError(f"{given.where}: the path {error}") from None
         raise ConfigError(f"{given.where}: {quote_value(given.joined)} {error}") from error

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv.settings import tls_contexts, tls_reading
+from shardkv.settings.env import carriage_return_hint
 from shardkv.settings.sources import variable
 from shardkv.settings.table import ConfigError, pem_or_off, quote_value
 from shardkv.settings.values import host_of
@@ -132,7 +133,8 @@ def from_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> 
         try:
             paths[key] = None if text is None else pem_or_off(text)
         except ValueError as error:
-            raise ConfigError(f"{named(key)}: {quote_value(text or '')} {error}") from error
+            problem = f"{named(key)}: {quote_value(text or '')} {error}"
+            raise ConfigError(carriage_return_hint(named(key), text or "") or problem) from error
     ca, certificate, key_file = (paths[key] for key in ("tls_ca", "tls_cert", "tls_key"))
     if ca is None:
         if certificate is not None or key_file is not None:
