@@ -8,24 +8,39 @@ Each job is a key. A worker holds a lock with the job's name while it processes 
 worker crashes, the lock expires and another worker takes over. One atomic batch writes the result
 and deletes the job. The batch is fenced by the lock, so a worker that stalled and lost the lock
 cannot change anything.
+
+A worker outlasts an outage of the cluster. It need not know whether a batch without a response was
+applied: if it was, the job is gone, and if not, the next scan finds the job again.
 """
 
+import logging
 import sys
+import time
 from collections.abc import Callable
 
 import shardkv
 from shardkv import Delete, Put
 
 TODO, DONE = "jobs/todo/", "jobs/done/"
+RETRY_SECONDS = 1
+
+log = logging.getLogger("job_queue")
 
 
 def work(kv: shardkv.Store, do: Callable[[bytes], bytes]) -> None:
     """Process jobs one at a time, forever."""
-    with kv.watch(TODO) as changes:
-        while True:
-            for job in kv.list(TODO):
-                take(kv, job.key.decode(), do)
-            changes.next(timeout=5)  # Wait for a new job, or rescan in case a worker crashed.
+    while True:
+        try:
+            with kv.watch(TODO) as changes:
+                while True:
+                    for job in kv.list(TODO):
+                        take(kv, job.key.decode(), do)
+                    changes.next(timeout=5)  # Wait for a job, or rescan in case a worker crashed.
+        except shardkv.ShardKVError as error:
+            if not (error.retriable or isinstance(error, shardkv.OutcomeUnknown)):
+                raise
+            log.warning("retrying in %s s: %s", RETRY_SECONDS, error)
+            time.sleep(RETRY_SECONDS)
 
 
 def take(kv: shardkv.Store, job: str, do: Callable[[bytes], bytes]) -> None:

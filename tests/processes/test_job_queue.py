@@ -1,12 +1,14 @@
 """Tests for the example job queue while its workers are repeatedly killed."""
 
 import random
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import shardkv
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 
 EXAMPLE = ROOT / "docs/examples/job_queue.py"
@@ -74,3 +76,43 @@ def test_example_runs_as_a_script(cluster: Cluster) -> None:
         wait_for(lambda: cluster.cli("get", "jobs/done/1").status == 0, "the result")
         process.kill()
     assert cluster.cli("get", "jobs/done/1").out == b"WRITE ME IN CAPITALS"
+
+
+class Finished(Exception):
+    pass
+
+
+@pytest.mark.parametrize(
+    "error", [shardkv.Unavailable("down"), shardkv.OutcomeUnknown("no response")], ids=repr
+)
+@pytest.mark.parametrize("step", ["watch", "list", "lock", "get"])
+def test_worker_survives_an_outage_at_any_step(step, error, monkeypatch):
+    example = runpy.run_path(str(EXAMPLE))
+    monkeypatch.setitem(example["work"].__globals__, "RETRY_SECONDS", 0)
+    failures = [error]
+
+    class FailingOnce:
+        def __getattr__(self, name):
+            if name == step and failures:
+                raise failures.pop()
+            return getattr(kv, name)
+
+    def do(job):
+        if job == b"last":
+            raise Finished
+        return job.upper()
+
+    with shardkv.open(":memory:") as kv:
+        kv.put_many({"jobs/todo/1": "first", "jobs/todo/2": "last"})
+        with pytest.raises(Finished):
+            example["work"](FailingOnce(), do)
+
+        assert (kv.get("jobs/done/1"), failures) == (b"FIRST", [])
+
+
+def test_worker_ends_on_a_permanent_error():
+    with shardkv.open(":memory:") as kv:
+        pass
+
+    with pytest.raises(shardkv.Closed):
+        runpy.run_path(str(EXAMPLE))["work"](kv, bytes.upper)
