@@ -10,7 +10,7 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && { test "$(uname -m)" = x86_64 || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
 WORKDIR /src
-COPY pyproject.toml hatch_build.py README.md LICENSE ./
+COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
 COPY stubs stubs
 COPY raft raft
 COPY labrpc labrpc
@@ -19,9 +19,11 @@ COPY shardkv shardkv
 COPY labs labs
 COPY pytest_shardkv pytest_shardkv
 # HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `hatch_build.py`). The last command
-# verifies that the compiled modules load.
+# verifies that the compiled modules load. The constraints select the tested version of every package;
+# only variables pass them on to pip's isolated build environment.
 RUN python -m venv /opt/shardkv \
-    && HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
+    && PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt \
+       HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
     && /opt/shardkv/bin/pip check \
     && /opt/shardkv/bin/python -I -c 'import raft.core.raft as module; assert module.__file__.endswith(".so")'
 

@@ -26,6 +26,7 @@ def play(directory: Path, *shift: str, fails: str = "") -> tuple[int, dict[str, 
         ".venv/bin/mypy",
         ".venv/bin/python",
         ".ci/pythons",
+        ".ci/oldest-grpcio",
     )
     for tool in tools:
         (directory / tool).parent.mkdir(parents=True, exist_ok=True)
@@ -151,3 +152,20 @@ def test_every_retry_target_refuses_other_failures() -> None:
 
     assert {target for target, _ in recipes} >= set(re.findall(r"[\w-]+-again", RUN.read_text()))
     assert [target for target, recipe in recipes if "$(RETRY)" not in recipe] == []
+
+
+FIRST_ON_NODE_24 = {
+    "actions/checkout": 5,
+    "actions/setup-node": 5,
+    "actions/setup-python": 6,
+    "actions/upload-artifact": 6,
+}
+"""The first major version of each action that does not run on the retired Node 20."""
+
+
+def test_workflows_use_no_action_that_runs_on_node_20() -> None:
+    text = "".join(file.read_text() for file in (ROOT / ".github/workflows").iterdir())
+    used = re.findall(r"uses: (\S+)@v(\d+)", text)
+
+    assert len(used) == text.count("uses:") > 0
+    assert [(name, major) for name, major in used if int(major) < FIRST_ON_NODE_24[name]] == []

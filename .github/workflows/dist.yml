@@ -32,14 +32,14 @@ jobs:
       - name: Install LevelDB's headers for plyvel
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends libleveldb-dev
       - run: make dist PYTHON=python${{ matrix.python }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: compiled-wheel-${{ matrix.python }}
           path: dist/*manylinux*.whl
           if-no-files-found: error
       # These two files do not depend on the Python version.
       - if: strategy.job-index == 0
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: sdist-and-client-wheel
           path: |

@@ -72,7 +72,8 @@ def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
     in_context = set(re.findall(r"(?m)^!(.+)$", (ROOT / ".dockerignore").read_text()))
 
     assert re.search(r"HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 \S+/pip install", build)
-    assert {"hatch_build.py", "stubs"} <= copied == in_context
+    assert "PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt" in build
+    assert {"constraints.txt", "hatch_build.py", "stubs"} <= copied == in_context
     assert re.findall(r"apt-get install (?:--\S+ )*(.*?) \\", final) == ["libleveldb1d"]
 
 
