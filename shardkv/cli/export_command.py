@@ -30,7 +30,8 @@ from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import ReadOptions, read_options
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
-from shardkv.file_errors import NoSuchFile, NotAFile
+from shardkv.errors import Unavailable
+from shardkv.file_errors import IsAFile, NoSuchFile, NotAFile
 from shardkv.interchange.native import (
     FORMAT,
     FORMAT_WITH_TTLS,
@@ -46,7 +47,7 @@ from shardkv.limits import MIB
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream, open_output
-from shardkv.util.text import shown, text_fields
+from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
@@ -365,10 +366,11 @@ async def write_rows(
     """Export listed rows with the contents of their files and collections, and finish the file."""
     from shardkv.client.export_filter import ExportFilter
     from shardkv.client.import_export import with_ttls
-    from shardkv.redis.segment_export import SegmentExporter
+    from shardkv.redis.segment_export import ATTEMPTS, SegmentExporter
 
     selection, segments = ExportFilter(store, keep_ttl=keep_ttl), SegmentExporter(store)
-    async for row, ttl in with_ttls(store, rows):
+
+    async def add(row: Listed, ttl: float | None) -> None:
         if is_head(row.value):
             if ttl is None:
                 await _add_file(store, row.key, writer)
@@ -380,18 +382,42 @@ async def write_rows(
                     writer.add(each, its_ttl)
                 if writer.is_full:
                     await asyncio.to_thread(writer.flush_rows)
+
+    async def add_replacement(key: bytes) -> None:
+        """Export a key that has become a file, or has stopped being one, since it was listed."""
+        for _ in range(ATTEMPTS):
+            with contextlib.suppress(IsAFile, NotAFile):
+                async for row, ttl in with_ttls(store, _read_row(store, key)):
+                    await add(row, ttl)
+                return
+        raise Unavailable(
+            f"could not export {quoted(key)} because it kept changing; pause its writers, or use "
+            "`shardkv backup`"
+        )
+
+    async for row, ttl in with_ttls(store, rows):
+        try:
+            await add(row, ttl)
+        except (IsAFile, NotAFile):
+            await add_replacement(row.key)
         show(writer.rows, writer.bytes)
     await asyncio.to_thread(writer.finish)
     selection.omit(Omission.INCOMPLETE, segments.damaged)
     return ExportResult(writer.rows, writer.bytes, selection.skipped_ttl, 0), selection.omitted()
 
 
+async def _read_row(store: "Clerk", key: bytes) -> AsyncIterator[Listed]:
+    value, version = await store.row_of(key)
+    if value is not None:
+        yield Listed(key, version, value)
+
+
 async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
-    """Export a stored file, one part at a time."""
+    """Export a stored file, one part at a time. Raise `NotAFile` if the key holds a value."""
     try:
         source = await store.files.open(key)
-    except (NoSuchFile, NotAFile):
-        return  # It was deleted or replaced by a value after it was listed.
+    except NoSuchFile:
+        return  # It was deleted after it was listed.
     try:
         while True:
             at = source.tell()

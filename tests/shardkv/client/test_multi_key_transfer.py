@@ -3,7 +3,7 @@
 import asyncio
 import functools
 import warnings
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -365,3 +365,38 @@ async def test_an_export_has_only_the_segments_that_its_heads_need(
 
     restored = await stored(kv)
     assert said == "" and restored.keys() == needed(restored) | {b"~q"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("file", "value"), ("file", "list"), ("list", "file")]
+)
+@on_store
+async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
+    kv: aio.Store, tmp_path: Path, before: str, after: str
+) -> None:
+    async def write(kind: str) -> None:
+        await kv.delete_prefix("q")
+        if kind == "file":
+            async with kv.files.open("q", "wb") as file:
+                await file.write(b"content")
+        else:
+            await kv.put_many(large_list() if kind == "list" else {b"q": b"content"})
+
+    async def listing() -> AsyncIterator[Listed]:
+        await write(before)
+        rows = [row async for row in kv.list_for_export(b"q")]
+        await write(after)
+        for row in rows:
+            yield row
+
+    with ExportWriter(tmp_path, b"q") as writer:
+        await write_rows(kv, listing(), writer, keep_ttl=False)
+    await kv.delete_prefix("q")
+    await kv.import_file(tmp_path / NAME)
+
+    if after == "file":
+        async with kv.files.open("q") as file:
+            assert await file.read() == b"content"
+    else:
+        value = await kv.get("q")
+        assert parse_head(value) is not None if after == "list" else value == b"content"
