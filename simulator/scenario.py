@@ -23,7 +23,7 @@ from shlex import quote
 from typing import Final, TypeAlias
 
 from labrpc.sim.chance import Chance
-from labrpc.sim.loop import VirtualLoop, run
+from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from simulator.bounds import ResourceBounds
 from simulator.bugs import injected_bug
@@ -59,11 +59,14 @@ from simulator.swaps import swaps
 from simulator.topology import Topology, custom_topology, draw_topology, topology
 from simulator.transfers import BankClients, BankWorkload
 from simulator.ttl_checker import ScenarioTtlWorkload, TtlCluster
+from simulator.watchdog import run_with_watchdog
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 
 SHORT_DEADLINE_SECONDS: Final = 0.4
 DRIFT_MAX: Final = 0.1
+HANG_SECONDS: Final = 1800.0
+"""A run hangs if it lasts this many virtual seconds longer than its fault injection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -461,7 +464,8 @@ def play(
     bug = None if config is None else config.bug
     try:
         with injected_bug(bug):
-            outcome = run(main(), seed=seed)
+            limit = (config or ScenarioConfig()).seconds + HANG_SECONDS
+            outcome = run_with_watchdog(main(), virtual_seconds=limit, seed=seed)
     except Exception as error:
         if recorder is not None and loops:
             recorder.seconds = loops[0].true_time()
