@@ -1,19 +1,23 @@
 """Runs a campaign of the workload that mixes all features: `make robustness`.
 
-The exit status is 1 if a seed fails, or if a campaign of at least 300 seeds has a pair of features
-that never met on one key.
+The exit status is 1 if a seed fails, or if a campaign of at least 300 seeds never reaches one of
+the situations in `probes.py`.
 """
 
 import argparse
 import logging
 import sys
 import time
-from multiprocessing import Pool
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
 
-from tests.robustness.campaign import ALL_PAIRS, run_seed, shrink
+from tests.robustness import probes
+from tests.robustness.campaign import Result, run_seed, shrink
 
-PAIRS_FROM_SEEDS = 300
-LISTED_MAX = 10
+PROBED_SEEDS_MIN = 300
+RAREST_LISTED = 5
 
 
 def main() -> int:
@@ -23,28 +27,51 @@ def main() -> int:
     parser.add_argument("--budget", type=float, help="stop after this many seconds")
     parser.add_argument("--failures", type=int, default=1, help="stop after this many failures")
     parser.add_argument("--shrink", type=int, default=150, help="runs spent shrinking a failure")
+    parser.add_argument("--probes", action="store_true", help="list how many seeds hit each probe")
     options = parser.parse_args()
     first, _, last = options.seeds.partition("..")
-    logging.disable(logging.WARNING)
+    seeds = range(int(first), int(last or first) + 1)
 
-    began, passed, failed, unmet = time.monotonic(), 0, [], set(ALL_PAIRS)
-    with Pool(options.jobs) as pool:
-        for result in pool.imap_unordered(run_seed, range(int(first), int(last or first) + 1)):
-            unmet -= result.pairs
-            passed += not result.failure
-            failed += [result] * bool(result.failure)
+    began, done, failed, hits = time.monotonic(), 0, [], Counter(dict.fromkeys(probes.REQUIRED, 0))
+    with closing(_results(seeds, options.jobs)) as results:
+        for result in results:
+            done += 1
+            hits.update(result.probes & probes.REQUIRED)
+            if result.failure:
+                failed.append(result)
+                print(f"seed {result.plan.seed} fails", flush=True)
             is_late = options.budget is not None and time.monotonic() - began > options.budget
             if is_late or len(failed) >= options.failures:
                 break
     seconds = time.monotonic() - began
     for result in failed:
         print(shrink(result, options.shrink).report(), end="\n\n", flush=True)
-    print(f"{passed} seeds passed and {len(failed)} failed in {seconds:.0f} s")
-    print(f"{len(ALL_PAIRS) - len(unmet)} of {len(ALL_PAIRS)} pairs of features met on one key")
-    if 0 < len(unmet) <= LISTED_MAX or (unmet and passed >= PAIRS_FROM_SEEDS):
-        print("these never met:", ", ".join(f"{one} and {other}" for one, other in sorted(unmet)))
-    return int(bool(failed or (unmet and passed >= PAIRS_FROM_SEEDS)))
+    print(
+        f"seeds {first}..{seeds[done - 1]}: {done - len(failed)} passed and {len(failed)} failed "
+        f"in {seconds:.0f} s"
+    )
+    missed = [name for name, count in hits.items() if not count]
+    print(f"{len(hits) - len(missed)} of {len(hits)} probes were hit")
+    is_probed = done >= PROBED_SEEDS_MIN
+    listed = len(hits) if options.probes else max(len(missed), RAREST_LISTED) * is_probed
+    for name in sorted(hits, key=lambda name: (hits[name], name))[:listed]:
+        print(f"{hits[name]:6} seeds: {name}")
+    return int(bool(failed or (missed and is_probed)))
+
+
+def _results(seeds: range, jobs: int) -> Iterator[Result]:
+    """Yield the results in the order of the seeds."""
+    if jobs == 1:
+        yield from map(run_seed, seeds)
+        return
+    # Unlike `multiprocessing.Pool`, this raises an error if a worker dies.
+    pool = ProcessPoolExecutor(jobs, initializer=logging.disable, initargs=(logging.WARNING,))
+    try:
+        yield from pool.map(run_seed, seeds)
+    finally:
+        pool.shutdown(cancel_futures=True)
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)
     sys.exit(main())

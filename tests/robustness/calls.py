@@ -1,12 +1,13 @@
 """Generates single calls that fit what their key probably holds. See `generator.py`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import count
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from tests.robustness.model import KEEP, Store
-from tests.robustness.steps import KEYS, SEEN, Call
+from tests.robustness import checker
+from tests.robustness.model import KEEP, Permissions, Range, Store
+from tests.robustness.steps import KEYS, REDIS_OPS, SEEN, Call, Event, Outcome, Stall, Step
 
 COLLECTIONS: Final = ("hash", "set", "list", "zset", "stream")
 READ_ALL: Final = {
@@ -19,7 +20,19 @@ READ_ALL: Final = {
 }
 NATIVE: Final = ("python", "view", "http", "grpc")
 NO_VIEW: Final = ("python", "http", "grpc")
+FORMATS: Final = ("native", "csv", "jsonl", "json")
+PREFIXES: Final = (
+    *("", "a", "app", "app/", "app/a", "app/b", "app/{", "etc/", "etc/app/", "zone/", "zone/9"),
+    *("{", "{app/", "{app/a}", "{app/a}/", "{app/a}/list/", "{app/b}", "{etc/", "{{", "{zone/z}"),
+    *("~", "\0", "\0\1", "\0\xff", "\xff", "\xff\xff", "\xff\xffshardkv"),
+)
+"""Prefixes from every region of the key space, including those that hold internal rows."""
+BOUNDS: Final = sorted(
+    {*PREFIXES, *KEYS, "app/a\0", "app/~"}
+    | {end for prefix in PREFIXES if (end := Range.of_prefix(prefix).end)}
+)
 Words = tuple[str, ...]
+AnyStep = TypeVar("AnyStep", bound=Step | Stall)
 
 
 def read_all(key: str, kind: str) -> Words:
@@ -27,18 +40,70 @@ def read_all(key: str, kind: str) -> Words:
     return name, key, *options
 
 
-class CallGenerator:
-    """Makes random calls. The subclass keeps `_guess` up to date."""
+def _shows_segments(prefix: str) -> bool:
+    """Return whether a listing asks for segments, which the model knows nothing of."""
+    return "}/list/" in prefix
 
-    def __init__(self, rng: Random, features: frozenset[str]) -> None:
+
+def may_overlap(calls: Sequence[Call]) -> bool:
+    """Return whether the manual promises that these calls are atomic with respect to each other."""
+    ops = {each.op for call in calls for each in (call, *call.parts)}
+    commands = [words for call in calls if call.op in REDIS_OPS for words in call.args]
+    # Merges and locks take several calls, and an append needs to know that its key is a string.
+    if ops & {"siblings", "merge", "acquire", "release", "holder", "append", "modify", "once"}:
+        return False
+    if any(words[0] in ("EXISTS", "MGET") and len(words) > 2 for words in commands):
+        return False
+    reads_ttl = any(
+        words[0] in ("RENAME", "RENAMENX", "COPY", "PERSIST", "PTTL")
+        or (words[0] == "PEXPIRE" and words[3:])
+        for words in commands
+    )
+    # A native TTL change makes no new version.
+    return not (reads_ttl and ops & {"expire", "renew"})
+
+
+class CallGenerator:
+    """Makes random calls. Each step that is used must be passed to `note`."""
+
+    def __init__(
+        self, rng: Random, features: frozenset[str], users: Mapping[str, Permissions]
+    ) -> None:
         self._rng, self._on = rng, features
-        self._keys = KEYS[: rng.choice([1, 2, 3, 3, 4])]
+        self._users = users
+        self._keys = (KEYS[0], *rng.sample(KEYS[1:], rng.choice([0, 1, 2, 2, 3])))
         self._gateways = [via for via in ("redis0", "redis1") if via in features]
         self._kinds = ["string", *[kind for kind in COLLECTIONS if kind in features] * 2]
-        self._short_ttls = rng.choice([[0.05, 0.1], [0.05, 0.4, 2], [2]])
+        self._short_ttls = rng.choices(
+            [[0.05, 0.1], [0.05, 0.4], [0.05, 0.4, 2], [2]], [4, 4, 1, 1]
+        )[0]
         self._numbers = count(1)
         self._idempotent: list[Call] = []
-        self._guess, self._now = Store(), 0.0
+        self._guess, self._now = Store(users=users), 0.0
+
+    def note(self, step: AnyStep) -> AnyStep:
+        """Apply a step to the guessed state, and return it. Of a stall, apply only the call."""
+        for action in [step.call] if isinstance(step, Stall) else [a for _, a in step.actions]:
+            if isinstance(action, Event):
+                self._now += action.args[0] if action.name == "sleep" else 1
+            elif not action.op.startswith(("export", "import_", "end_", "renew")):
+                seen: Any = dict.fromkeys(KEYS)  # Assume that every condition holds.
+                outcome = Outcome(action.with_versions(seen), self._now, self._now, None)
+                self._guess, _ = checker.apply(self._guess, outcome)
+            self._now += 0.005
+        for key, entry in list(self._guess.entries.items()):
+            if entry.deadline is not None and entry.deadline.latest < self._now - 0.3:
+                self._guess.drop(key)
+        return step
+
+    def _read_back(self, key: str = "") -> list[Step]:
+        key = key or self._key()
+        entry = self._guess.entries.get(key)
+        if entry is not None and entry.kind == "file":
+            split_at = self._rng.choice([0, 3, 20_000]) if entry.deadline is None else 0
+            return [Step.of(self._native(NO_VIEW, "read_file", key, split_at, user="admin"))]
+        commands = read_all(key, entry.kind if entry else "string"), ("PTTL", key)
+        return [Step.of(self._redis(words, user="admin")) for words in commands]
 
     # Parts of calls
 
@@ -56,13 +121,19 @@ class CallGenerator:
 
     def _content(self) -> str:
         """Return a file that fits in its head, or in one, a few or many chunks."""
-        return f"f{next(self._numbers)}*{self._rng.choices([1, 50, 3000, 60_000], [5, 6, 8, 1])[0]}"
+        return (
+            f"f{next(self._numbers)}*{self._rng.choices([1, 50, 3000, 60_000], [9, 20, 20, 1])[0]}"
+        )
 
     def _condition(self) -> Any:
         return self._rng.choice([None, None, SEEN, SEEN, 0])
 
     def _consistency(self) -> str:
-        return self._rng.choice(["linearizable", "spread", "stale"])
+        return self._rng.choice(["linearizable", "spread", "stale", self._replicas()])
+
+    def _replicas(self) -> str:
+        """Return a level for a write. With hinted handoff, `one` is not linearizable."""
+        return self._rng.choice(["quorum", "all", *["one"] * ("siblings" not in self._on)])
 
     def _some_keys(self, key: str) -> list[str]:
         return list(dict.fromkeys([key, self._key(), self._key()]))
@@ -100,9 +171,7 @@ class CallGenerator:
         )
 
     def _user(self) -> str:
-        return self._rng.choice(
-            ["admin"] * 3 + ["writer", "writer", "reader"] * ("users" in self._on)
-        )
+        return self._rng.choice(["admin", self._rng.choice(list(self._users))])
 
     def _native(self, interfaces: Sequence[str], op: str, *args: Any, user: str = "") -> Call:
         via = self._rng.choice([each for each in interfaces if each in self._on] or interfaces[:1])
@@ -140,6 +209,27 @@ class CallGenerator:
             return self._native(NATIVE, "expire", key, rng.choice([None, *[self._seconds()] * 4]))
         return rng.choice(self._native_calls(key))
 
+    def _range_call(self, user: str = "") -> Call:
+        """List, count or delete a prefix, or a range that may be open or empty."""
+        rng, user = self._rng, user or self._rng.choice(list(self._users))
+        granted = [*self._users[user].reads, *self._users[user].writes]
+        within = Range.of_prefix(rng.choice(granted) if granted and rng.random() < 0.75 else "")
+        is_delete = "prefix_deletes" in self._on and rng.random() < 0.6
+        if rng.random() < 0.3:
+            prefix = rng.choice([each for each in PREFIXES if within.holds(each)])
+            if is_delete or rng.random() < 0.5 or _shows_segments(prefix):
+                return self._native(NO_VIEW, "delete_prefix", prefix, not is_delete, user=user)
+            arguments = prefix, rng.random() < 0.5, self._consistency()
+            return self._native(NO_VIEW, "scan", *arguments, user=user)
+        start, end = sorted(rng.choices([each for each in BOUNDS if within.holds(each)], k=2))
+        bounds = rng.choices(
+            [(start, end), (start, within.end), (within.start, end), (start, None), (end, start)],
+            [4, 3, 2, 1, 0.5],
+        )[0]
+        if is_delete or rng.random() < 0.5 or _shows_segments(Range(*bounds).prefix):
+            return self._native(NO_VIEW, "delete_range", *bounds, not is_delete, user=user)
+        return self._native(NO_VIEW, "scan_range", *bounds, rng.random() < 0.5, user=user)
+
     def _idempotent_call(self, key: str) -> Call:
         """Return a new write with an idempotency key, or a retry of one through any interface."""
         if self._idempotent and self._rng.random() < 0.5:
@@ -153,6 +243,13 @@ class CallGenerator:
         call = self._native(["http"] if "write_file" in args else NO_VIEW, "once", *args, user=user)
         self._idempotent.append(call)
         return call
+
+    def _write_at_level(self, key: str) -> Call:
+        level = self._replicas()
+        op, _, *args = self._write(key, ("put", "put", "delete"))
+        if level == "one":  # It takes no other option.
+            args = [args[0], None, None] if op == "put" else [None]
+        return self._native(NO_VIEW, "at_level", key, level, op, *args)
 
     def _lock_call(self, key: str) -> Call:
         rng = self._rng
@@ -188,6 +285,7 @@ class CallGenerator:
             call(NO_VIEW, "delete", key, rng.choice([None, SEEN])),
             *[call(NO_VIEW, "txn", *self._transaction(key))] * 2,
             call(NO_VIEW, "batch", batched),
+            self._write_at_level(key),
         ]
         if "view" in self._on:
             calls += [call(["view"], "pop", key), call(["view"], "setdefault", key, value, ttl)]

@@ -4,14 +4,19 @@ The checker tracks every state that the store could be in. There can be several,
 expires at some time in an interval, concurrent calls may take effect in any order that respects
 real time (linearizability), and a call with an unknown outcome may or may not have been applied.
 A run fails when no state is left.
+
+A stalled call overlaps a sequence of other calls. If it names its keys, it takes effect at one
+point in that sequence. A listing, export, import or range delete is not atomic: it *visits* each
+key at a point of its own. Visiting a key does to it what the whole call would do at that point, and
+the call's result must fit what the keys held when they were visited.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any, Final
 
 from tests.robustness import native_model, redis_model
-from tests.robustness.model import KEEP, Error, Store
+from tests.robustness.model import ADMIN_ONLY, KEEP, Entry, Error, Permissions, Store
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 
 LAG_SECONDS: Final = 1.0
@@ -20,6 +25,8 @@ GRACE_SECONDS: Final = 7.0
 """No key has to expire for this long after a failover, a migration or a clock jump."""
 CLOCK_JUMP_SECONDS: Final = 0.5
 """A clock jump may shorten a TTL by this much."""
+_ALL_KEYS: Final = ""
+"""Stands in `Store.visited` for all keys of an atomic call."""
 
 
 class Violation(AssertionError):
@@ -50,8 +57,9 @@ def sees_exact_expiry(call: Call) -> bool:
 class Checker:
     """The possible states of one store."""
 
-    def __init__(self) -> None:
-        self.states = [Store()]
+    def __init__(self, users: Mapping[str, Permissions] = ADMIN_ONLY) -> None:
+        self.states = [Store(users=users)]
+        self._stalled: Outcome | None = None
         self._postponed_until = 0.0
 
     def delay_expiry(self, now: float, seconds: float, *, clock_jumped: bool = False) -> None:
@@ -70,6 +78,61 @@ class Checker:
             raise Violation(self._explain(outcomes))
         self.states = states
 
+    def begin_stalled(self, outcome: Outcome) -> None:
+        """Let a call take effect during the following checks, until `end_stalled`."""
+        self._stalled = outcome
+
+    def end_stalled(self) -> None:
+        """Complete the stalled call. Raise `Violation` if no state explains its result.
+
+        If a call that is not atomic has an unknown outcome, it must be repeated next, because the
+        keys that it may have written are not tracked.
+        """
+        stalled, self._stalled = self._stalled, None
+        assert stalled is not None
+        states = [after.copy() for store in self.states for after in self._finish(store, stalled)]
+        if not states:
+            raise Violation(self._explain([stalled]) + " (if it took effect last)")
+        for store in states:
+            store.visited = {}
+        self.states = _distinct(states)
+
+    def _finish(self, store: Store, stalled: Outcome) -> Iterator[Store]:
+        if stalled.call.keys is not None:
+            yield from [store] if store.visited else self._step(store, stalled)
+            return
+        if stalled.result == UNKNOWN:
+            yield store
+            return
+        for before in self._expiries(store, stalled, sorted({*store.entries} - {*store.visited})):
+            as_visited = before.copy()
+            for key, entry in store.visited.items():
+                _set_entry(as_visited, key, entry)
+            after, expected = apply(as_visited, stalled)
+            if expected == stalled.result:
+                for key in store.visited:
+                    _copy_key(before, after, key)
+                yield after
+
+    def _visits(self, store: Store, keys: Sequence[str]) -> Iterator[Store]:
+        """Yield a state for each set of these keys that the stalled call may have visited by now.
+
+        Other keys can wait, because nothing observes when they are visited.
+        """
+        yield store
+        if (stalled := self._stalled) is None or _ALL_KEYS in store.visited:
+            return
+        if stalled.call.keys is not None:
+            for after in self._step(store, stalled):
+                after.visited[_ALL_KEYS] = None
+                yield after
+            return
+        for at, key in enumerate(keys):
+            for before in () if key in store.visited else self._expiries(store, stalled, [key]):
+                before.visited[key] = before.entries.get(key)
+                _copy_key(apply(before, stalled)[0], before, key)
+                yield from self._visits(before, keys[at + 1 :])
+
     def _run(self, store: Store, pending: Sequence[Outcome]) -> Iterator[Store]:
         """Yield the final state of each valid order of these calls."""
         if not pending:
@@ -78,7 +141,8 @@ class Checker:
             others = [*pending[:at], *pending[at + 1 :]]
             if any(o.ended < outcome.began and o.result != UNKNOWN for o in others):
                 continue
-            for after in _distinct(self._step(store, outcome)):
+            visits = self._visits(store, outcome.call.keys or ())
+            for after in _distinct(s for before in visits for s in self._step(before, outcome)):
                 yield from self._run(after, others)
 
     def _step(self, store: Store, outcome: Outcome) -> Iterator[Store]:
@@ -92,11 +156,13 @@ class Checker:
             ):
                 yield after
 
-    def _expiries(self, store: Store, outcome: Outcome) -> Iterator[Store]:
+    def _expiries(
+        self, store: Store, outcome: Outcome, keys: Iterable[str] | None = None
+    ) -> Iterator[Store]:
         """Yield a state for each set of the call's keys that may have expired before it."""
         lag = 0.0 if sees_exact_expiry(outcome.call) else LAG_SECONDS
         choices = []
-        for key in dict.fromkeys(outcome.call.keys or store.entries):
+        for key in dict.fromkeys(outcome.call.keys or store.entries) if keys is None else keys:
             deadline = store.deadline(key, KEEP)
             if deadline is not None and outcome.ended >= deadline.earliest:
                 is_certain = outcome.began > max(deadline.latest, self._postponed_until) + lag
@@ -122,6 +188,19 @@ class Checker:
             entry, floor = self.states[0].entries.get(key), self.states[0].floors.get(key, 0)
             lines.append(f"before that, {key!r} was {entry!r:.600}, last seen at version {floor}")
         return "\n".join(lines)
+
+
+def _set_entry(store: Store, key: str, entry: Entry | None) -> None:
+    if entry is None:
+        store.entries.pop(key, None)
+    else:
+        store.entries[key] = entry
+
+
+def _copy_key(source: Store, target: Store, key: str) -> None:
+    _set_entry(target, key, source.entries.get(key))
+    if key in source.watched:
+        target.watched[key] = source.watched[key]
 
 
 def _distinct(states: Iterable[Store]) -> list[Store]:

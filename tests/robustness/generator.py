@@ -5,26 +5,24 @@ than combine two of them. The generator runs the model on the side, only to choo
 what their key probably holds.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 from typing import Any, Final
 
-from tests.robustness import checker
-from tests.robustness.calls import COLLECTIONS, NATIVE, NO_VIEW, CallGenerator, read_all
-from tests.robustness.model import DATABASE_1
+from tests.robustness.calls import COLLECTIONS, FORMATS, NATIVE, NO_VIEW, may_overlap, read_all
+from tests.robustness.model import ADMIN_ONLY, DATABASE_1, Permissions
+from tests.robustness.stalls import StallGenerator
 from tests.robustness.steps import (
     BYSTANDERS,
     KEYS,
-    REDIS_OPS,
     Call,
     Event,
-    Outcome,
     Plan,
+    Stall,
     Step,
 )
 
 INTERFACES: Final = ("python", "view", "http", "grpc", "redis0", "redis1")
-FORMATS: Final = ("native", "csv", "jsonl", "json")
 EVENTS: Final = (
     *("sweep", "collect_files", "compact", "move_shard", "failover", "jump_clock"),
     *("pause_gateway", "restart_gateway", "backup_and_restore"),
@@ -36,12 +34,16 @@ FEATURES: Final = (
     *EVENTS,
     *("ttl", "files", "locks", "siblings", "users", "prefix_deletes", "exports", "watch"),
     *("concurrency", "tiny_segments", "idempotency", "leases", "change_feeds", "scripts"),
-    *("databases", "lose_messages"),
+    *("databases", "lose_messages", "stalls"),
 )
-_BOUNDS: Final = ("app/a", "app/b", "app/c", "app/~")
+_GRANTS: Final = (
+    *("", "", "app/", "app/", "app/", "app/a", "app/b", "app/{", "app", "etc/", "etc/app/"),
+    *("zone/", "{", "{app/"),
+)
 _DURING_CALLS: Final = ("sweep", "move_shard", "move_shard", "lose_messages")
 _PROBABILITIES: Final = {
     **dict.fromkeys(("ttl", "redis0", "redis1", "tiny_segments", "concurrency"), 0.8),
+    **dict.fromkeys(("stalls", "prefix_deletes", "users", "http", "grpc"), 0.8),
     **dict.fromkeys(("siblings", "collect_files", "backup_and_restore", "failover"), 0.25),
     **dict.fromkeys(("restart_cluster", "install_snapshot", "change_feeds", "scripts"), 0.25),
 }
@@ -55,44 +57,54 @@ def generate(
     rng = Random(f"plan/{seed}")
     chosen = {name for name in FEATURES if rng.random() < _PROBABILITIES.get(name, 0.5)}
     features = frozenset(chosen.intersection(allowed).union(required))
-    generator = Generator(rng, features)
-    steps = [
+    restricted = ("ann", "ben", "cat") * ("users" in features)
+    users = ADMIN_ONLY | {name: Permissions(_grants(rng), _grants(rng)) for name in restricted}
+    generator = Generator(rng, features, users)
+    steps: list[Step | Stall] = [
         Step.of(Call("python", "admin", "put", (key, value, rng.choice([None, 9000]), None)))
         for key, value in BYSTANDERS.items()
         if rng.random() < 0.5
     ]
+    for step in steps:
+        generator.note(step)
     for _ in range(length):
         steps += generator.steps()
-    return Plan(seed, features, tuple(steps))
+    return Plan(seed, features, tuple(steps), users)
 
 
-class Generator(CallGenerator):
+def _grants(rng: Random) -> tuple[str, ...]:
+    return tuple(sorted({*rng.sample(_GRANTS, rng.choice([0, 1, 1, 1, 2, 3]))}))
+
+
+class Generator(StallGenerator):
     """Makes random steps, and follows their effect on a copy of the model."""
 
-    def __init__(self, rng: Random, features: frozenset[str]) -> None:
-        super().__init__(rng, features)
+    def __init__(
+        self, rng: Random, features: frozenset[str], users: Mapping[str, Permissions]
+    ) -> None:
+        super().__init__(rng, features, users)
         self._vigilance = rng.choice([0.1, 0.5, 0.9])
         """How often a step is followed by reads of its keys, which find a wrong TTL or value."""
 
-    def steps(self) -> list[Step]:
+    def steps(self) -> list[Step | Stall]:
         """Return the next step, or a few that belong together."""
-        choices: list[tuple[float, Callable[[], list[Step]]]] = [
+        choices: list[tuple[float, Callable[[], Iterable[Step | Stall]]]] = [
             (10, lambda: [Step.of(self._call(self._key()))]),
             (2, self._read_back),
             (1.5 * ("ttl" in self._on), self._sleep),
             (5 * ("concurrency" in self._on), self._concurrent),
             (1.8, self._bulk),
+            (1.2, self._ranges),
+            (1.6 * ("stalls" in self._on), self._stalled_call),
+            (1.0 * ("stalls" in self._on), self._stalled_job),
             (1.2, self._interrupted),
             (0.6 * bool(self._gateways), self._relocation),
             (1, self._maintenance),
         ]
         weights, makers = zip(*choices, strict=True)
-        steps = self._rng.choices(makers, weights)[0]()
-        for step in steps:
-            for _, action in step.actions:
-                self._note(action)
+        steps = [self.note(step) for step in self._rng.choices(makers, weights)[0]()]
         if steps and self._rng.random() < self._vigilance:
-            last = steps[-1].actions[0][1]
+            last = steps[-1].call if isinstance(steps[-1], Stall) else steps[-1].actions[0][1]
             keys = isinstance(last, Call) and last.keys
             for key in dict.fromkeys(keys or self._keys):
                 steps += self._inspect(key)
@@ -104,38 +116,17 @@ class Generator(CallGenerator):
             return [*self._read_back(key), Step.of(self._redis(("PTTL", key), user="admin"))]
         return [Step.of(Call("python", "admin", "get_with_ttl", (key,)))]
 
-    def _note(self, action: Call | Event) -> None:
-        if isinstance(action, Event):
-            self._now += action.args[0] if action.name == "sleep" else 1
-        elif not action.op.startswith(("export", "import_", "end_", "renew")):
-            seen: Any = dict.fromkeys(KEYS)  # Assume that every condition holds.
-            outcome = Outcome(action.with_versions(seen), self._now, self._now, None)
-            self._guess, _ = checker.apply(self._guess, outcome)
-        self._now += 0.005
-        for key, entry in list(self._guess.entries.items()):
-            if entry.deadline is not None and entry.deadline.latest < self._now - 0.3:
-                self._guess.drop(key)
-
-    def _read_back(self, key: str = "") -> list[Step]:
-        key = key or self._key()
-        entry = self._guess.entries.get(key)
-        if entry is not None and entry.kind == "file":
-            split_at = self._rng.choice([0, 3, 20_000]) if entry.deadline is None else 0
-            return [Step.of(self._native(NO_VIEW, "read_file", key, split_at, user="admin"))]
-        commands = read_all(key, entry.kind if entry else "string"), ("PTTL", key)
-        return [Step.of(self._redis(words, user="admin")) for words in commands]
-
     def _sleep(self) -> list[Step]:
         """Wait, often until just after a short TTL has elapsed."""
         seconds = self._rng.choice(self._short_ttls) * self._rng.choice([0.5, 1.05, 1.05])
         return [Step.of(Event("sleep", (round(seconds, 4),)))]
 
-    def _concurrent(self) -> list[Step]:
+    def _concurrent(self) -> Iterable[Step]:
         rng, key = self._rng, self._key()
         calls: list[Call] = []
         while len(calls) < rng.choice([2, 2, 3]):
             call = self._call(key)
-            if _may_overlap([*calls, call]):
+            if may_overlap([*calls, call]):
                 calls.append(call)
         actions: list[tuple[float, Call | Event]] = [(rng.uniform(0, 0.006), c) for c in calls]
         events = [self._event(name, key) for name in _DURING_CALLS if name in self._on]
@@ -154,9 +145,21 @@ class Generator(CallGenerator):
             actions = [(start + rng.uniform(0, spread), call) for call in calls]
             actions.append((rng.uniform(0, 0.006), rng.choice(events)))
         step = Step(tuple((round(delay, 5), action) for delay, action in actions))
-        for call in calls:
-            self._note(call)
-        return [step, *self._read_back(key)]
+        yield step
+        yield from self._read_back(key)
+
+    def _ranges(self) -> Iterable[Step]:
+        """Use a few ranges as any user, and read back what a delete must have left alone."""
+        rng = self._rng
+        if rng.random() < 0.3:
+            key, value = rng.choice(list(BYSTANDERS.items()))
+            yield Step.of(Call("python", "admin", "put", (key, value, None, None)))
+        if rng.random() < 0.3:
+            yield from self._fill(self._key())
+        for _ in range(3):  # Most are denied or select nothing, and so cost little.
+            yield Step.of(call := self._range_call())
+        if call.op.startswith("delete"):
+            yield from self._read_back()
 
     def _bulk(self) -> list[Step]:
         rng, call, key = self._rng, self._native, self._key()
@@ -189,7 +192,7 @@ class Generator(CallGenerator):
         if "files" in self._on:
             choices.append([call(("python", "http"), "list_files", prefix)])
         if "change_feeds" in self._on:
-            watcher = "reader" if prefix == "app/" and "users" in self._on else "admin"
+            watcher = rng.choice([name for name, may in self._users.items() if may.covers(prefix)])
             choices += [[Call("python", watcher, "watch_prefix", (prefix,))]] * 5
             choices += [[Call("python", "admin", "get_cached", (key,))]] * 4
         if "databases" in self._on and self._gateways:
@@ -200,7 +203,6 @@ class Generator(CallGenerator):
             place = rng.choice(["body", "header"])
             choices += [
                 [call(NO_VIEW, "delete_prefix", prefix, rng.random() < 0.3)],
-                [call(NO_VIEW, "delete_range", *sorted(rng.sample(_BOUNDS, 2)))],
                 [Call("http", "admin", "misplace_option", (f"DELETE /{request}", target, place))],
                 *[[self._redis(("FLUSHDB",))]] * (rng.random() < 0.3),
             ]
@@ -293,22 +295,3 @@ class Generator(CallGenerator):
             "restart_gateway": (rng.choice(["redis0", "redis1"]),),
         }
         return Event(name, arguments.get(name, ()))
-
-
-def _may_overlap(calls: Sequence[Call]) -> bool:
-    """Return whether the manual promises that these calls are atomic with respect to each other."""
-    ops = {each.op for call in calls for each in (call, *call.parts)}
-    commands = [words for call in calls if call.op in REDIS_OPS for words in call.args]
-    # Merges and locks take several calls, and an append needs to know that its key is a string.
-    if ops & {"siblings", "merge", "acquire", "release", "holder", "append", "modify", "once"}:
-        return False
-    if any(words[0] in ("EXISTS", "MGET") and len(words) > 2 for words in commands):
-        return False
-    reads_ttl = any(
-        words[0] in ("RENAME", "RENAMENX", "COPY", "PERSIST", "PTTL")
-        or (words[0] == "PEXPIRE" and words[3:])
-        for words in commands
-    )
-    return not (
-        reads_ttl and ops & {"expire", "renew"}
-    )  # A native TTL change makes no new version.

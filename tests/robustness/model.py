@@ -9,7 +9,8 @@ Where the manual allows two results, an operation looks at `Store.observed` to s
 product chose.
 """
 
-from collections.abc import Hashable
+import re
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
@@ -24,8 +25,59 @@ DELETION: Final = "<a deletion>"
 DATABASE_1: Final = "\0\1"
 """The prefix of the keys in Redis database 1."""
 ROUNDING_SECONDS: Final = 0.003
-PERMISSIONS: Final = {"admin": ("", ""), "writer": ("app/", "app/"), "reader": ("app/", None)}
-"""The prefix that each user may read, and the one that it may write."""
+_KEPT_FOR_A_NAME: Final = ("/lock/", "/list/", "/copy/")
+
+
+class Permissions(NamedTuple):
+    """The prefixes that a user was granted. Permission to write includes permission to read."""
+
+    reads: tuple[str, ...] = ()
+    writes: tuple[str, ...] = ()
+
+    def covers(self, key: str, *, write: bool = False, is_prefix: bool = False) -> bool:
+        """Return whether the user may use a key, or every key with a prefix."""
+        granted = self.writes if write else self.reads + self.writes
+        names = [key]
+        if tagged := re.fullmatch(r"\{([^}]*)\}(.*)", key, re.DOTALL):
+            tag, rest = tagged.groups()
+            is_kept = rest.startswith(_KEPT_FOR_A_NAME) or (
+                is_prefix and any(each.startswith(rest) for each in _KEPT_FOR_A_NAME)
+            )
+            names.append(tag if is_kept else tag + rest)
+        return any(name.startswith(granted) for name in names)
+
+
+ADMIN_ONLY: Final = {"admin": Permissions(writes=("",))}
+
+
+class Range(NamedTuple):
+    """The keys from `start` up to, but not including, `end`."""
+
+    start: str
+    end: str | None
+
+    @classmethod
+    def of_prefix(cls, prefix: str) -> "Range":
+        stem = prefix.rstrip("\xff")
+        return cls(prefix, stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None)
+
+    def holds(self, key: str) -> bool:
+        return self.start <= key and (self.end is None or key < self.end)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.holds(self.start)
+
+    @property
+    def prefix(self) -> str:
+        """The longest prefix that all keys in the range share."""
+        prefixes = [self.start[:length] for length in range(len(self.start), -1, -1)]
+        return next(
+            prefix
+            for prefix in prefixes
+            if (end := Range.of_prefix(prefix).end) is None
+            or (self.end is not None and self.end <= end)
+        )
 
 
 @dataclass(frozen=True)
@@ -97,32 +149,44 @@ class Store:
     exported: Export | None = None
     pending: dict[tuple[str, str], Hashable] = field(default_factory=dict)
     """What a call on a key left for a later one: an upload, a lease or a recorded reply."""
+    visited: dict[str, Entry | None] = field(default_factory=dict)
+    """The keys that a stalled call has dealt with, and what they held at that moment."""
 
+    users: Mapping[str, Permissions] = field(default_factory=ADMIN_ONLY.copy)
     user: str = "admin"
     began: float = 0.0
     ended: float = 0.0
     observed: Any = None
 
     def copy(self) -> "Store":
-        names = ("entries", "floors", "locks", "watched", "pending")
+        names = ("entries", "floors", "locks", "watched", "pending", "visited")
         return replace(self, **{name: dict(getattr(self, name)) for name in names})
 
     def fingerprint(self) -> Hashable:
-        tables = (self.entries, self.floors, self.locks, self.watched, self.pending)
+        tables = (self.entries, self.floors, self.locks, self.watched, self.pending, self.visited)
         return *[frozenset(table.items()) for table in tables], self.siblings, self.exported
 
+    def may_read(self, key: str) -> bool:
+        return self.users[self.user].covers(key)
+
     def may_write(self, key: str) -> bool:
-        prefix = PERMISSIONS[self.user][1]
-        return prefix is not None and key.startswith(prefix)
+        return self.users[self.user].covers(key, write=True)
 
     def authorize(self, *keys: str, write: bool = False) -> None:
-        for key in keys:
-            if not key.startswith(PERMISSIONS[self.user][0]) or (write and not self.may_write(key)):
-                raise DENIED
+        if not all(map(self.may_write if write else self.may_read, keys)):
+            raise DENIED
 
     def keys(self, prefix: str) -> list[str]:
-        self.authorize(prefix)
-        return sorted(key for key in self.entries if key.startswith(prefix))
+        return self.select(Range.of_prefix(prefix))
+
+    def select(self, keys: Range, *, write: bool = False) -> list[str]:
+        """Return the keys in a range, which must lie within one permitted prefix."""
+        if keys.is_empty and self.observed != DENIED:
+            return []
+        prefix = "" if keys.is_empty else keys.prefix
+        if not self.users[self.user].covers(prefix, write=write, is_prefix=True):
+            raise DENIED
+        return sorted(filter(keys.holds, self.entries))
 
     def get(self, key: str) -> Entry | None:
         self.authorize(key)

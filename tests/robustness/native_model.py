@@ -1,6 +1,7 @@
 """The reference model of the Python, HTTP and gRPC APIs. See `model.py`."""
 
 from collections.abc import Hashable, Sequence
+from math import inf
 from typing import Any
 
 from tests.robustness.model import (
@@ -15,6 +16,7 @@ from tests.robustness.model import (
     Entry,
     Error,
     Export,
+    Range,
     Store,
 )
 
@@ -124,6 +126,11 @@ def once(store: Store, key: str, name: str, op: str, *args: Any) -> Hashable:
     return store.pending[name, key]
 
 
+def at_level(store: Store, key: str, consistency: str, op: str, *args: Any) -> None:
+    """Write with a consistency level. While there is a quorum, it changes only the latency."""
+    globals()[op](store, key, *args)
+
+
 def expire(store: Store, key: str, ttl: float | None) -> bool:
     """Set the TTL, or remove it if `ttl` is None. The version does not change."""
     store.authorize(key, write=key in store.entries or store.observed == DENIED)
@@ -171,7 +178,11 @@ def list_keys(store: Store, prefix: str) -> list[str]:
 
 def scan(store: Store, prefix: str, *options: Any) -> list[tuple[str, Hashable]]:
     """List keys with their values. The options change only how the product finds them."""
-    entries = {key: store.entries[key] for key in store.keys(prefix)}
+    return scan_range(store, *Range.of_prefix(prefix))
+
+
+def scan_range(store: Store, start: str, end: str | None, *options: Any) -> list[Any]:
+    entries = {key: store.entries[key] for key in store.select(Range(start, end))}
     return [
         (key, {"string": entry.value, "file": FILE}.get(entry.kind, ENCODED))
         for key, entry in entries.items()
@@ -184,7 +195,7 @@ watch_prefix = scan
 
 def snapshot(store: Store, *keys: str) -> list[Hashable]:
     if store.observed == Error("is-a-file"):  # If another key is forbidden, either error may win.
-        keys = tuple(sorted(keys, key=lambda key: not key.startswith("app/")))
+        keys = tuple(sorted(keys, key=lambda key: not store.may_read(key)))
     else:
         store.authorize(*keys)
     return [get(store, key) for key in keys]
@@ -199,10 +210,20 @@ def put_many(store: Store, value: str, ttl: Any, *keys: str) -> None:
         store.put(key, "string", value, ttl)
 
 
-def delete_range(store: Store, start: str, end: str) -> int:
-    prefix = start[: start.index("/") + 1]  # The workload keeps both bounds in one directory.
-    store.authorize(prefix, write=True)
-    return sum(store.delete(key) for key in store.keys(prefix) if start <= key < end)
+def delete_range(store: Store, start: str, end: str | None, dry_run: bool) -> int | Between:
+    """Delete or count the keys in a range. Siblings count as keys, and internal rows do not."""
+    selected = Range(start, end)
+    keys = store.select(selected, write=not dry_run)
+    siblings = {each for each in store.siblings if selected.holds(f"{{{each[0]}}}/copy/")}
+    if not dry_run:
+        if selected.prefix in ("", "{"):
+            siblings = {each for each in siblings if selected.holds(each[0])}
+        store.siblings -= siblings
+        for key in keys:
+            store.drop(key)
+    # The model merges equal siblings, and a count shows the segments that it explicitly asks for.
+    is_exact = not siblings and not (dry_run and "}/list/" in selected.prefix)
+    return len(keys) if is_exact else Between(len(keys), inf)
 
 
 def delete_many(store: Store, *keys: str) -> list[bool]:
@@ -211,11 +232,7 @@ def delete_many(store: Store, *keys: str) -> list[bool]:
 
 
 def delete_prefix(store: Store, prefix: str, dry_run: bool) -> int | Between:
-    store.authorize(prefix, write=not dry_run)
-    keys = store.keys(prefix)
-    if dry_run:  # It also counts the claims of locks, which a prefix delete leaves alone.
-        return Between(len(keys), len(keys) + sum("{" in name for name in store.locks))
-    return sum(map(store.delete, keys))
+    return delete_range(store, *Range.of_prefix(prefix), dry_run)
 
 
 def misplace_option(store: Store, request: str, key: str, place: str) -> None:

@@ -18,6 +18,7 @@ from labrpc.grpc import kv_pb2 as pb
 from shardkv import aio
 from shardkv.redis import segment_gc
 from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
+from tests.robustness.gates import Gate
 from tests.robustness.generator import FEATURES
 from tests.robustness.model import Error
 from tests.robustness.steps import Call
@@ -27,7 +28,7 @@ from tests.support.redis_mirror import connected
 
 REAL_FEATURES: Final = frozenset(FEATURES) - {
     *("users", "siblings", "collect_files", "jump_clock", "pause_gateway", "backup_and_restore"),
-    *("restart_cluster", "install_snapshot", "lose_messages"),
+    *("restart_cluster", "install_snapshot", "lose_messages", "stalls"),
 }
 """The others need virtual time, a simulated network, or more than a short run."""
 TINY_SEGMENTS: Final = (
@@ -46,6 +47,7 @@ class RealDeployment:
         self._gateways: dict[str, tuple[ExitStack, str]] = {}
         self._watchers: dict[str, redis.Redis] = {}
         self._one_command = asyncio.Lock()
+        self.gates: dict[str, Gate] = {}
 
     @classmethod
     @asynccontextmanager
@@ -121,7 +123,7 @@ class RealDeployment:
         assert done.status == 0, done
         return done.out
 
-    async def _export_native(self, prefix: str, directory: Path, keep_ttl: bool) -> None:
+    async def _export_native(self, _: Any, prefix: str, directory: Path, keep_ttl: bool) -> None:
         await self._cli("export", prefix, str(directory), *["--keep-ttl"] * keep_ttl)
 
     async def import_(self, prefix: str) -> None:

@@ -249,12 +249,12 @@ def _keys(store: Store, pattern: str) -> Unordered:
 
 @_command(slice(0))
 def _flushdb(store: Store, database: str = "") -> str:
-    """Database 0 is the rest of the store, including its locks and siblings."""
+    """Database 0 is the rest of the store, including its siblings."""
     store.authorize("", write=True)
     for key in store.keys(database) if database else _keys(store, "*").items:
         store.delete(key)
     if not database:
-        store.locks, store.siblings = {}, frozenset()
+        store.siblings = frozenset()
     return "OK"
 
 

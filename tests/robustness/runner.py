@@ -1,39 +1,42 @@
 """Runs a plan on a deployment, and checks every outcome against the model."""
 
 import asyncio
-from collections import defaultdict
-from itertools import combinations
-from typing import Any, Final, Protocol
+from collections import Counter
+from collections.abc import Awaitable, Mapping
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from shardkv.client.clerk import Clerk
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
+from simulator.watchdog import Hung, task_stacks
+from tests.robustness import probes
 from tests.robustness.calls import COLLECTIONS, read_all
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends.python_client import ClientState
 from tests.robustness.frontends.replies import Versioned, visible
-from tests.robustness.model import MISMATCH, Entry, Error, Store
+from tests.robustness.gates import Gate
+from tests.robustness.model import MISMATCH, Error
 from tests.robustness.redis_model import RESERVED
-from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Plan, Step
+from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Plan, Stall, Step
+
+T = TypeVar("T")
 
 STEP_SECONDS_MAX: Final = 200.0
+STALL_SECONDS_MAX: Final = 7.0
+"""How long a call is stalled at most. This is less than the timeouts of all clients."""
 DISRUPTIONS: Final = {
     **dict.fromkeys(("move_shard", "failover", "jump_clock", "hinted_put", "lose_messages"), 1.0),
     **dict.fromkeys(("backup_and_restore", "restart_cluster", "install_snapshot"), 65.0),
 }
 """Actions that postpone expiry, and how much they may add to a TTL beyond their own duration."""
-_FEATURE_OF: Final = {
-    **dict.fromkeys(("hinted_put", "merge"), "siblings"),
-    **dict.fromkeys(("acquire", "fenced"), "locks"),
-    **dict.fromkeys(("watch_prefix", "get_cached"), "change_feeds"),
-    "once": "idempotency",
-    "lease": "leases",
-    "script": "scripts",
-    **dict.fromkeys(("export", "import_"), "exports"),
-    "delete_prefix": "prefix_deletes",
-    "watch": "watch",
+_POSTPONING_JOBS: Final = frozenset({"move_shard", "expire_keys"})
+_COLLECTED: Final = {
+    "write_file": ("collect_files", Error("file-not-written")),
+    "read_file": ("collect_files", Error("file-replaced")),
+    "export": ("collect_files", Error("file-replaced")),
+    "import_": ("sweep", Error("unavailable")),
 }
-Pair = tuple[str, str]
+"""The collector that may delete what a stalled call is using, and the error that the call gets."""
 
 
 class Deployment(Protocol):
@@ -41,6 +44,8 @@ class Deployment(Protocol):
 
     admin: Clerk
     clients: ClientState
+    gates: Mapping[str, Gate]
+    """The gate of each process and background job that can be stalled."""
 
     def frontend(self, call: Call) -> Any:
         """Return the object from `frontends/` that makes this call through its interface.
@@ -53,6 +58,23 @@ class Deployment(Protocol):
         """Collect the segments that no collection refers to."""
 
 
+class _Performed(NamedTuple):
+    """A step that has run.
+
+    Attributes:
+        delays: How much each disruption may have added to a TTL.
+        held: The jobs and processes that were stalled when the step began.
+        still_held: Those of them that were still stalled when it ended.
+    """
+
+    outcomes: list[Outcome]
+    names: set[str]
+    ended: float
+    delays: list[float]
+    held: set[str]
+    still_held: set[str]
+
+
 class Runner:
     """Runs one plan.
 
@@ -61,6 +83,7 @@ class Runner:
 
     Attributes:
         position: The number of steps that have been checked.
+        probes: How often each of the situations in `probes.py` was reached.
     """
 
     def __init__(
@@ -70,46 +93,103 @@ class Runner:
         self._watcher = ""  # The gateway whose connection has sent the last `WATCH`.
         self._time = asyncio.get_running_loop().time
         self._seen: dict[str, int] = {}
-        self._features_on: dict[str, set[str]] = defaultdict(set)
+        self._stalled_jobs: dict[str, str] = {}  # The key that each job was started for.
+        self._has_segments = False
         self.position = 0
-
-    @property
-    def pairs(self) -> set[Pair]:
-        """The pairs of features that have met on one key."""
-        return {pair for met in self._features_on.values() for pair in combinations(sorted(met), 2)}
+        self.probes: Counter[str] = Counter()
 
     async def run(self, plan: Plan) -> None:
-        """Raise `Violation` at the first outcome that the model does not allow."""
+        """Raise `Violation` at the first outcome that the model does not allow, or `Hung`."""
+        self._has_segments = "tiny_segments" in plan.features
         for step in plan.steps:
             if step == Step.of(Event("backup_and_restore")):
                 await self._finish_open_tasks()  # Their clients use the old cluster.
-            await self._run_step(step, plan.features)
+            await _in_time(
+                self._run_stall(step) if isinstance(step, Stall) else self._run_step(step)
+            )
             self.position += 1
-        await self._finish_open_tasks()
-        await self._audit()
+        await _in_time(self._finish_open_tasks())
+        await _in_time(self._audit())
 
     async def _finish_open_tasks(self) -> None:
+        for job in list(self._stalled_jobs):
+            await self._run_step(Step.of(Event("resume", (job,))))
         clients = self._deployment.clients
         calls = [("release", lock) for lock in clients.locks]
         calls += [("end_lease", (key,)) for purpose, key in clients.pending if purpose == "lease"]
         for op, args in calls:
             await self._run_step(Step.of(Call("python", "admin", op, args)))
 
-    async def _run_step(self, step: Step, features: frozenset[str] = frozenset()) -> None:
+    async def _run_step(self, step: Step) -> None:
+        self._check(await self._perform_step(step))
+
+    async def _run_stall(self, stall: Stall) -> None:
+        """Run all steps first, because the model needs the stalled call's result to check them."""
+        call, gate = stall.call, self._deployment.gates[stall.call.process]
+        if not self._is_possible(call):
+            return
+        task = asyncio.create_task(self._perform_step(Step.of(call)))
+        await gate.hold(task, stall.rpcs, STALL_SECONDS_MAX)
+        if task.done():
+            gate.open()
+            self._check(task.result())
+            for step in stall.meanwhile:
+                await self._run_step(step)
+            return
+        meanwhile = [await self._perform_step(step) for step in stall.meanwhile]
+        gate.open()
+        stalled = await task
+        (outcome,) = stalled.outcomes
+        if outcome.result == UNKNOWN:
+            await asyncio.sleep(1)  # Its last requests are still in flight.
+            outcome = outcome._replace(ended=self._time())
+
+        collector, error = _COLLECTED.get(call.op, ("", None))
+        has_collected = any(collector in each.names for each in meanwhile)
+        was_collected = has_collected and outcome.result == error
+        if was_collected and call.op == "import_":
+            outcome = outcome._replace(result=UNKNOWN)
+        may_have_effect = not was_collected or call.op == "import_"
+        if may_have_effect:
+            self._checker.begin_stalled(outcome)
+        for each in meanwhile:
+            self._check(each, call if call.process in each.held else None)
+        delays = [seconds for each in (*meanwhile, stalled) for seconds in each.delays]
+        if may_have_effect:
+            self._checker.end_stalled()
+        if delays:  # For the TTLs that the stalled call has set.
+            self._checker.delay_expiry(self._time(), sum(delays))
+        if was_collected:
+            self.probes[probes.collected(call)] += 1
+        if call.keys is None and outcome.result == UNKNOWN:
+            await self._run_step(Step.of(call))
+
+    async def _perform_step(self, step: Step) -> _Performed:
         actions = [(delay, action) for delay, action in step.actions if self._is_possible(action)]
-        began, before = self._time(), self._checker.states[0].entries
-        async with asyncio.timeout(STEP_SECONDS_MAX):
-            done = await asyncio.gather(*[self._perform(*each) for each in actions])
-        names = {each.op if isinstance(each, Call) else each.name for _, each in actions}
-        delays = [DISRUPTIONS[name] + self._time() - began for name in names & DISRUPTIONS.keys()]
-        delays += [self._time() - began] * self._is_real_time
-        for seconds in delays:  # For TTLs from before the step.
-            self._checker.delay_expiry(self._time(), seconds, clock_jumped="jump_clock" in names)
-        self._checker.check([outcome for outcome in done if outcome is not None])
-        for seconds in delays if len(actions) > 1 else ():  # For those from the step itself.
-            self._checker.delay_expiry(self._time(), seconds)
-        entries = before | self._checker.states[0].entries
-        self._note_features([action for _, action in actions], entries, features)
+        began, held, jobs = self._time(), self._held(), {*self._stalled_jobs}
+        done = await asyncio.gather(*[self._perform(*each) for each in actions])
+        names = {name for _, action in actions for name in _names(action)}
+        seconds = self._time() - began
+        delays = [DISRUPTIONS[name] + seconds for name in names & DISRUPTIONS.keys()]
+        delays += [seconds] * (self._is_real_time or bool(jobs & _POSTPONING_JOBS))
+        outcomes = [outcome for outcome in done if outcome is not None]
+        return _Performed(outcomes, names, self._time(), delays, held, held & self._held())
+
+    def _held(self) -> set[str]:
+        return {name for name, gate in self._deployment.gates.items() if gate.is_holding}
+
+    def _check(self, step: _Performed, stalled: Call | None = None) -> None:
+        checker = self._checker
+        context = probes.Context(
+            checker.states[0], self._has_segments, stalled, step.held, step.still_held,
+            self._stalled_jobs.get("move_shard"),
+        )  # fmt: skip
+        self.probes.update(name for each in step.outcomes for name in probes.hit(each, context))
+        for seconds in step.delays:  # For TTLs from before the step.
+            checker.delay_expiry(step.ended, seconds, clock_jumped="jump_clock" in step.names)
+        checker.check(step.outcomes)
+        for seconds in step.delays if step.outcomes else ():  # For those from the step itself.
+            checker.delay_expiry(step.ended, seconds)
 
     def _is_possible(self, action: Call | Event) -> bool:
         """Return False for an action that makes no sense now, or that is documented as harmful."""
@@ -134,10 +214,9 @@ class Runner:
                     key and any(not name.startswith("app/") for name, _ in export.entries)
                 )
             case "delete_many":  # The Python client deletes each key on its own, so some may go.
-                user = Store(user=action.user)
-                return (
-                    action.via in ("http", "grpc") or len({*map(user.may_write, action.args)}) < 2
-                )
+                user = states[0].users[action.user]
+                permitted = {user.covers(key, write=True) for key in action.args}
+                return action.via in ("http", "grpc") or len(permitted) < 2
             case "exec_watched":
                 return bool(states[0].watched) and self._watcher == action.via
             case "hinted_put":  # An expiry would be a conflict too.
@@ -155,6 +234,10 @@ class Runner:
         if isinstance(action, Event):
             if action.name in ("restart_gateway", "backup_and_restore"):
                 self._watcher = ""
+            if action.name == "stall":
+                self._stalled_jobs[action.args[0]] = action.args[2]
+            elif action.name == "resume":
+                self._stalled_jobs.pop(action.args[0], None)
             await getattr(self._deployment, action.name)(*action.args)
             return None
         call, began = action.with_versions(self._seen), self._time()
@@ -205,30 +288,21 @@ class Runner:
         keys = visible([row.key async for row in kv.list()])
         await kv.delete_many({*keys} - BYSTANDERS.keys())
         await self._deployment.sweep()
-        keys = [row.key.decode("latin-1") async for row in kv.list("{")]
+        keys = [row.key.decode("latin-1") async for row in kv.list_stored("{")]
         if leaked := {*filter(RESERVED.fullmatch, keys)} - BYSTANDERS.keys():
             raise Violation(f"garbage collection did not free {sorted(leaked)!r:.600}")
 
-    def _note_features(
-        self, actions: list[Call | Event], entries: dict[str, Entry], enabled: frozenset[str]
-    ) -> None:
-        """Record the features of a step for each key that it used and that existed around it."""
-        entries = {key: entry for key, entry in entries.items() if key not in BYSTANDERS}
-        for action in actions:
-            if isinstance(action, Event):
-                keys, features = list(entries), {action.name}
-            else:
-                prefix = action.args[0] if action.op in ("delete_prefix", "export") else ""
-                keys = list(action.keys or [key for key in entries if key.startswith(prefix)])
-                features = {action.via, _FEATURE_OF.get(action.op, "")}
-                features |= (
-                    {"databases"} if action.op == "redis" and action.args[0][0] == "MOVE" else set()
-                )
-                features |= {"users"} if action.user != "admin" else set()
-            for key in filter(entries.__contains__, keys):
-                entry = entries[key]
-                met = {*features, "files" if entry.kind == "file" else entry.kind}
-                met |= {"ttl"} if entry.deadline else set()
-                met |= {"concurrency"} if len(actions) > 1 else set()
-                met |= {"tiny_segments"} if entry.kind in COLLECTIONS else set()
-                self._features_on[key] |= met & enabled
+
+def _names(action: Call | Event) -> list[str]:
+    if isinstance(action, Call):
+        return [action.op]
+    return [action.args[0] if action.name in ("stall", "resume") else action.name]
+
+
+async def _in_time(work: Awaitable[T]) -> T:
+    """Raise `Hung` if the work takes too long. `asyncio.timeout` would unwind the stacks first."""
+    task = asyncio.ensure_future(work)
+    await asyncio.wait([task], timeout=STEP_SECONDS_MAX)
+    if not task.done():
+        raise Hung(f"the step hangs: still running after {STEP_SECONDS_MAX:g} s:\n{task_stacks()}")
+    return task.result()

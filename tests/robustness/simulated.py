@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
@@ -16,7 +17,9 @@ from labrpc.errors import RpcError
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import process_context
 from labrpc.sim.network import HEALTHY
+from labrpc.transport import Address
 from raft.host.host import CompactionConfig
+from shardctrler.client import ControllerClient
 from shardkv.access.table import UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.cli.export_command import ExportWriter, write_rows
@@ -28,17 +31,22 @@ from shardkv.errors import NotLoggedIn
 from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.http import files as http_files
 from shardkv.migration import driver as migration_driver
+from shardkv.migration.peers import Peers
 from shardkv.node import file_gc
+from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol.access import Identity
 from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
+from shardkv.server.key_expiry import KeyExpirer
 from simulator.cluster import SimCluster, SimNode
 from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
-from tests.robustness.model import PERMISSIONS, Error
+from tests.robustness.gates import Gate, GatedTransport
+from tests.robustness.model import Error
 from tests.robustness.steps import KEYS, Call, Plan
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
@@ -48,22 +56,14 @@ from tests.support.redis_keys import use_tiny_segments
 from tests.support.simulated_restore import restore_backup
 from tests.support.users import NOBODY, SALT, bearer, secret, user
 
-USERS: Final = {
-    name: user(
-        name,
-        is_operator=name == "admin",
-        reads=[reads.encode()],
-        writes=[] if writes is None else [writes.encode()],
-    )
-    for name, (reads, writes) in PERMISSIONS.items()
-}
-TABLE: Final = UserTable(SALT, (NOBODY, *USERS.values()))
 NSHARDS: Final = 4
 TIMEOUT_SECONDS: Final = 30.0
+HOLD_SECONDS: Final = {"move_shard": 0.3, "sweep": 7.0, "collect_files": 7.0, "expire_keys": 2.0}
+"""How long each background job can be stalled. Calls wait for a move that has frozen its shard."""
 
 
 @contextmanager
-def small_thresholds(plan: Plan) -> Iterator[None]:
+def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
     """Shrink the product's sizes and periods, so that a short run crosses them."""
 
     async def on_the_loop(function: Callable[..., Any], *args: Any) -> Any:
@@ -94,7 +94,7 @@ def small_thresholds(plan: Plan) -> Iterator[None]:
         if "collect_files" in plan.features:
             for name in ("SCAN_INTERVAL_SECONDS", "GRACE_SECONDS", "CHUNK_RETENTION_SECONDS"):
                 patch.setattr(file_gc, name, 1.0)
-        yield
+        yield patch
 
 
 class SimulatedDeployment:
@@ -105,8 +105,48 @@ class SimulatedDeployment:
         self._loop: Any = asyncio.get_running_loop()
         self.clients = python_client.ClientState(directory, self._export_native)
         self._gateways: dict[str, _Gateway] = {}
-        self._clerks: dict[str, Clerk] = {}
-        self._clusters = 0
+        self._clerks: dict[tuple[str, str], Clerk] = {}
+        self._clusters = self._processes = 0
+        self.gates: dict[str, Gate] = defaultdict(Gate)
+        self._jobs: dict[str, asyncio.Task[None]] = {}
+        self.users = {
+            name: user(
+                name,
+                is_operator=name == "admin",
+                reads=map(str.encode, reads),
+                writes=map(str.encode, writes),
+            )
+            for name, (reads, writes) in plan.users.items()
+        }
+        self._table = UserTable(SALT, (NOBODY, *self.users.values()))
+
+    def gate_background_jobs(self, patch: pytest.MonkeyPatch) -> None:
+        """Make the nodes' migrations, file collectors and expiry pass through `gates`."""
+        call_peer, propose_expire = Peers._call, KeyExpirer._propose_expire
+        get_clerk = GroupServices._get_gc_clerk
+
+        async def call_peer_later(*args: Any, **options: Any) -> Any:
+            await self.gates["move_shard"].enter()
+            return await call_peer(*args, **options)
+
+        async def propose_later(expirer: KeyExpirer, shards: Any, limit: int) -> bool:
+            if limit:  # Otherwise, a client or a migration is waiting for this entry.
+                await self.gates["expire_keys"].enter()
+                if not (expirer._can_advance_time and {*shards} <= {*expirer._clocks.shards}):
+                    return False  # The product checks this without awaiting in between.
+            return await propose_expire(expirer, shards, limit)
+
+        def get_gated_clerk(node: GroupServices) -> Clerk:
+            transport = node.transport
+            node.transport = GatedTransport(transport, self.gates["collect_files"])
+            try:
+                return get_clerk(node)
+            finally:
+                node.transport = transport
+
+        patch.setattr(Peers, "_call", call_peer_later)
+        patch.setattr(KeyExpirer, "_propose_expire", propose_later)
+        patch.setattr(GroupServices, "_get_gc_clerk", get_gated_clerk)
 
     def _new_cluster(self) -> SimCluster:
         self._clusters += 1
@@ -129,33 +169,55 @@ class SimulatedDeployment:
         """Start the clients and front ends of a running cluster."""
         self.cluster = cluster
         self._users = AuthorizedCluster(
-            cluster, Authenticator(UserIndex(1, TABLE), silent), self._clusters
+            cluster, Authenticator(UserIndex(1, self._table), silent), self._clusters
         )
-        self._clerks = {name: self.new_clerk(name) for name in USERS}
-        self.admin = self._clerks["admin"]
+        self._clerks = {}
+        self.admin = self._clerk("admin", "python")
         await self._settle()
         self._front = self._new_front()
         self._gateways = {via: await _Gateway.started(self, via) for via in ("redis0", "redis1")}
 
     async def close(self) -> None:
+        for job in list(self._jobs):
+            await self.resume(job)
         await self.clients.close()
         for gateway in self._gateways.values():
             await gateway.close()
         await self._front.close()
         await self._users.closing.aclose()
 
-    def new_clerk(self, name: str) -> Clerk:
-        if name != "admin":
-            return self._users.clerk(USERS[name])
-        clerk, controller = self.cluster.client()
+    def _clerk(self, name: str, process: str) -> Clerk:
+        if (name, process) not in self._clerks:
+            self._clerks[name, process] = self.new_clerk(name, process)
+        return self._clerks[name, process]
+
+    def new_clerk(self, name: str, process: str) -> Clerk:
+        """Return a new client for a user, whose RPCs pass through the gate of a process."""
+        self._processes += 1
+        address = Address(f"clerk{self._processes}")
+        rng = self.cluster.chance.rng(address)
+        transport: Any = (
+            self.cluster.network.transport(address)
+            if name == "admin"
+            else self._users.connections(self.users[name])
+        )
+        controller = ControllerClient(transport, self.cluster.controllers, rng)
+        gated = GatedTransport(transport, self.gates[process])
+        clerk = Clerk(gated, controller, rng=rng, nodes=lambda: controller.endpoints)
         self._users.closing.push_async_callback(controller.close)
         self._users.closing.push_async_callback(clerk.close)
         return clerk
 
     def _new_front(self) -> SimFront:
         node = self.cluster.nodes["n1"]
-        seed = self.cluster.chance.rng(f"front/{node.starts}").getrandbits(64)
-        front = SimFront(node, self._directory, TABLE, seed=seed)
+        assert node.assembly is not None
+        front = SimFront(node, self._directory, self._table)
+        front.clerk = NodeClerk(
+            GatedTransport(node.transport, self.gates["node"]),
+            node.assembly.client,
+            rng=self.cluster.chance.rng(f"front/{node.starts}"),
+            local=node.assembly.local_reads(),
+        )
         if node.hint_queue is not None and front.clerk is not None:
             front.clerk.set_hint_node(HintedHandoffService(node.hint_queue).execute)
         self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
@@ -173,10 +235,10 @@ class SimulatedDeployment:
         if call.op == "hinted_put":
             return self
         match call.via:
-            case "python":
-                return python_client.Python(self._clerks[call.user], self.clients)
+            case "python" | "python2":
+                return python_client.Python(self._clerk(call.user, call.process), self.clients)
             case "view":
-                return python_client.View(self._clerks[call.user])
+                return python_client.View(self._clerk(call.user, call.process))
             case "http":
                 return http_api.Http(partial(self._http, call.user), self.clients.pending)
             case "grpc":
@@ -185,10 +247,10 @@ class SimulatedDeployment:
         return redis_api.Redis(partial(self._gateways[call.via].ask, call.user, is_watcher))
 
     async def _http(self, name: str, method: str, target: str, body: bytes, headers: Any) -> Any:
-        return await self._front.http.ask(method, target, body, headers | bearer(USERS[name]))
+        return await self._front.http.ask(method, target, body, headers | bearer(self.users[name]))
 
     async def _grpc(self, name: str, method: str, request: Any) -> Any:
-        token = bearer(USERS[name])["authorization"].encode()
+        token = bearer(self.users[name])["authorization"].encode()
         caller: Any = SimpleNamespace(authorization=(token,), address="127.0.0.1", names=())
         try:
             service = await self._typed.authorize(method, caller)
@@ -201,21 +263,23 @@ class SimulatedDeployment:
         except RpcError as error:
             raise Error(error.error_type or str(error)) from error
 
-    async def _export_native(self, prefix: str, directory: Path, keep_ttl: bool) -> None:
+    async def _export_native(self, kv: Clerk, prefix: str, directory: Path, keep_ttl: bool) -> None:
         async def rows() -> AsyncIterator[Any]:
-            async for row in self.admin.list_for_export(prefix.encode()):
+            async for row in kv.list_for_export(prefix.encode()):
                 yield row
-            async for row in unlisted_siblings(self.admin, prefix.encode(), True):
+            async for row in unlisted_siblings(kv, prefix.encode(), True):
                 yield row
 
         with ExportWriter(directory, prefix.encode(), keep_ttl=keep_ttl) as writer:
-            await write_rows(self.admin, rows(), writer, keep_ttl=keep_ttl)
+            await write_rows(kv, rows(), writer, keep_ttl=keep_ttl)
 
     async def hinted_put(self, key: str, value: str | None, rival: str | None) -> None:
         node, network = self.cluster.nodes["n1"], self.cluster.network
         others = [each.address for each in self.cluster.nodes.values() if each is not node]
+        clients = [Address(f"clerk{number + 1}") for number in range(self._processes)]
+        clients += self.cluster.client_addresses
         await asyncio.sleep(0.5)  # The node's replica applies the latest write.
-        network.isolate(node.address, [*others, *self.cluster.client_addresses])
+        network.isolate(node.address, [*others, *clients])
         await asyncio.sleep(2.5)
         if rival is not None:
             await self.admin.put(key, rival, timeout=TIMEOUT_SECONDS)
@@ -233,7 +297,31 @@ class SimulatedDeployment:
     sleep = staticmethod(asyncio.sleep)
 
     async def sweep(self) -> None:
-        await segment_gc.sweep(self.admin, b"{")
+        await self.resume("sweep")
+        await self._sweep()
+
+    async def _sweep(self) -> None:
+        await segment_gc.sweep(self._clerk("admin", "sweep"), b"{")
+
+    async def stall(self, job: str, rpcs: int, key: str) -> None:
+        """Start a background job, and return when it has sent `rpcs` requests and is held."""
+        await self.resume(job)
+        if job == "expire_keys":  # It has nothing to propose until a key is due.
+            self.gates[job].close_after(rpcs, HOLD_SECONDS[job])
+            return
+        start = {"move_shard": partial(self._move_shard, key), "sweep": self._sweep}
+        self._jobs[job] = asyncio.create_task(start.get(job, self.collect_files)())
+        await self.gates[job].hold(self._jobs[job], rpcs, HOLD_SECONDS[job])
+
+    async def advance(self, job: str, rpcs: int) -> None:
+        """Let a stalled job or call send some more requests."""
+        await self.gates[job].advance(rpcs)
+
+    async def resume(self, job: str) -> None:
+        """Let a stalled job finish."""
+        self.gates[job].open()
+        if job in self._jobs:
+            await self._jobs.pop(job)
 
     async def collect_files(self) -> None:
         await asyncio.sleep(6)  # The collectors of the leaders go through all their stages.
@@ -252,6 +340,10 @@ class SimulatedDeployment:
         return leader
 
     async def move_shard(self, key: str) -> None:
+        await self.resume("move_shard")
+        await self._move_shard(key)
+
+    async def _move_shard(self, key: str) -> None:
         shard, gid = await self._place_of(key)
         await self._users.controller.move(shard, next(g for g in self.cluster.gids if g != gid))
         await self._settle()
@@ -329,7 +421,7 @@ class SimulatedDeployment:
 
     async def _write_after_backup(self) -> None:
         """Use up versions. The restore loses these writes, but must not reuse their versions."""
-        kv = self.new_clerk("admin")
+        kv = self.new_clerk("admin", "python")
         for key in KEYS * 2:
             await kv.put(key, "lost", if_version=(await kv.row_of(key)).version)
         await self._users.closing.aclose()
@@ -339,7 +431,7 @@ class _Gateway:
     """A gateway in a process of its own, which the loop can pause. It is also its `Store`."""
 
     def __init__(self, deployment: SimulatedDeployment, name: str) -> None:
-        self._deployment, self._context = deployment, process_context(name)
+        self._deployment, self._name, self._context = deployment, name, process_context(name)
         self._loop = asyncio.get_running_loop()
         self.clock_offset = 1_700_000_000.0
         rng = deployment.cluster.chance.rng(f"{name}/{self._loop.time()}")
@@ -383,14 +475,14 @@ class _Gateway:
     async def open_session(
         self, credential: Credential
     ) -> AsyncIterator[tuple[StoreSession, Identity]]:
-        if (one := USERS.get(credential.name)) is None:
+        if (one := self._deployment.users.get(credential.name)) is None:
             raise NotLoggedIn
 
         async def who(is_used: bool) -> Identity:
             return Identity(one.name, one.is_operator, one.reads, one.writes)
 
         async with AsyncExitStack() as stack:
-            clerk = self._deployment.new_clerk(one.name)
+            clerk = self._deployment.new_clerk(one.name, self._name)
             stack.push_async_callback(clerk.close)
             yield StoreSession(clerk, who), await who(False)
 

@@ -5,8 +5,9 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tests.robustness import redis_model
+from tests.robustness.model import ADMIN_ONLY, Permissions
 
-KEYS: Final = ("app/a", "app/b", "etc/app/a", "app/{tag}c")
+KEYS: Final = ("app/a", "app/b", "etc/app/a", "app/{tag}c", "zone/z", "{app/b}d")
 SEEN: Final = "seen"
 """Stands for the last version that any client has seen for the key that the argument is about."""
 REDIS_OPS: Final = ("redis", "script", "exec_watched")
@@ -18,7 +19,7 @@ _KEY_ARGUMENTS: Final = {
 }
 _WHOLE_STORE: Final = (
     *("list_keys", "scan", "list_files", "watch_prefix", "delete_prefix", "delete_range"),
-    *("export", "import_", "exec_watched"),
+    *("scan_range", "export", "import_", "exec_watched"),
 )
 
 
@@ -26,10 +27,15 @@ class Call(NamedTuple):
     """A client's call. `op` names a function of the model, and `args` are its arguments."""
 
     via: str
-    """`python`, `view`, `http`, `grpc`, `redis0` or `redis1`."""
+    """`python`, `python2` (another client), `view`, `http`, `grpc`, `redis0` or `redis1`."""
     user: str
     op: str
     args: tuple[Any, ...]
+
+    @property
+    def process(self) -> str:
+        """The client that sends this call's RPCs to the groups."""
+        return {"http": "node", "grpc": "node", "view": "python"}.get(self.via, self.via)
 
     @property
     def keys(self) -> tuple[str, ...] | None:
@@ -52,7 +58,7 @@ class Call(NamedTuple):
                 inner = self.args[-1]
             case "fenced":
                 inner = [self.args[2:]]
-            case "once":
+            case "once" | "at_level":
                 inner = [(self.args[2], self.args[0], *self.args[3:])]
             case _:
                 return [self]
@@ -112,12 +118,29 @@ class Step:
         return "concurrently:" + "".join(lines)
 
 
+@dataclass(frozen=True)
+class Stall:
+    """A call whose process sends only `rpcs` requests, and the rest after some other steps.
+
+    Those steps use other processes, and an `advance` event among them lets more requests pass.
+    """
+
+    call: Call
+    rpcs: int
+    meanwhile: tuple[Step, ...]
+
+    def __str__(self) -> str:
+        lines = [f"\n    {step}" for step in self.meanwhile]
+        return f"{self.call}, stalled after {self.rpcs} RPCs during:" + "".join(lines)
+
+
 class Plan(NamedTuple):
     """A reproducible run."""
 
     seed: int
     features: frozenset[str]
-    steps: tuple[Step, ...]
+    steps: tuple[Step | Stall, ...]
+    users: Mapping[str, Permissions] = ADMIN_ONLY
 
 
 class Outcome(NamedTuple):
@@ -149,5 +172,7 @@ BYSTANDERS: Final = {
     "{app/a}/file": "\xffshardkv file",
     "app": "before the prefix",
     "app0": "after the prefix",
+    "zone/9": "before the internal keys",
+    "~": "after the internal keys",
 }
 """Keys whose names and values imitate internal forms. The model treats them as ordinary keys."""

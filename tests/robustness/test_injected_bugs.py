@@ -1,9 +1,12 @@
 """Tests that the workload finds bugs between features without being told what to look for.
 
-Each bug is injected in turn. The seeds enable only the features that it concerns, which keeps the
-search short, but the plans are as random as any other.
+Each bug is injected in turn, and needs certain features. The seeds enable only those, which keeps
+the search short, but the plans are as random as any other. To see how many seeds an ordinary
+campaign needs for each bug, run `python -m tests.robustness.test_injected_bugs [WORD]`.
 """
 
+import logging
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -14,8 +17,15 @@ from tests.robustness.campaign import LENGTH, simulate
 from tests.robustness.generator import generate
 from tests.scorecard.edits import Edit
 
-SEEDS = range(1, 61)
+SEEDS = range(1, 151)
+CAMPAIGN_SEEDS = range(1, 301)
 REDIS = ("redis0", "redis1", "list", "set")
+LARGE = (*REDIS, "tiny_segments", "stalls")
+UPLOADS = ("files", "collect_files", "stalls")
+MOVES = ("move_shard", "stalls")
+RESTRICTED = ("users", "prefix_deletes")
+AUTHORIZED_STORE = "shardkv.node.auth.authorized_store"
+STORE_MACHINE = "shardkv.statemachine.store_machine"
 
 
 def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
@@ -87,6 +97,116 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         Edit("shardkv.server.transfer_source", "await self._record_time(shard)", "pass"),
         ("ttl", "move_shard", "collect_files"),
     ),
+    # Permissions, ranges and interfaces
+    "a range delete over HTTP or gRPC needs only read permission": (
+        Edit(AUTHORIZED_STORE, "require(DELETE_PREFIX, key_range(", "require(LIST, key_range("),
+        (*RESTRICTED, "http"),
+    ),
+    "a range delete over HTTP or gRPC is authorized by its start": (
+        Edit(AUTHORIZED_STORE, "key_range(start, end, all_keys).prefix", "start"),
+        (*RESTRICTED, "grpc"),
+    ),
+    "a user who may write somewhere may delete every range that it may read": (
+        Edit(
+            "shardkv.access.operations",
+            "permissions, DELETE_PREFIX, command.prefix",
+            "permissions._replace(writes=permissions.writes and permissions.reads), "
+            "DELETE_PREFIX, command.prefix",
+        ),
+        RESTRICTED,
+    ),
+    "a transaction over HTTP or gRPC needs write permission only for its first key": (
+        Edit(
+            AUTHORIZED_STORE,
+            "self._authorize_all(WRITE, [write.key for write in all_writes])",
+            "self._authorize_all(WRITE, [write.key for write in all_writes[:1]]); "
+            "self._authorize_all(READ, [write.key for write in all_writes])",
+        ),
+        ("users", "http"),
+    ),
+    # Collectors and stalled writers
+    "an upload commits after the collector has taken its chunks": (
+        Edit(
+            "shardkv.client.recipes.files",
+            "checks = [Version(record_key(self._id), self._record[0])]\n"
+            "            checks += [Version(key) for key in await self._one_chunk_per_group()]",
+            "checks = []",
+        ),
+        UPLOADS,
+    ),
+    "the file collector does not read the head again": (
+        Edit(
+            "shardkv.node.file_gc", "await clerk.files.names(record.key, file, None):  # c3", "0:"
+        ),
+        UPLOADS,
+    ),
+    "a Redis command commits segments that the sweep has deleted": (
+        Edit("shardkv.redis.segment_staging", "checks.append(Version(home, version))", "pass"),
+        (*LARGE, "sweep"),
+    ),
+    "the sweep does not fence off the writers of a home": (
+        Edit(
+            "shardkv.redis.segment_gc", "await kv.put(home, owner, if_version=version)", "version"
+        ),
+        (*LARGE, "sweep"),
+    ),
+    "an import commits segments that the sweep has deleted": (
+        Edit("shardkv.client.row_import", "Put(home, key, self._home_version)", "Put(home, key)"),
+        (*LARGE, "sweep", "exports"),
+    ),
+    "expiry deletes a key that a transaction has locked": (
+        Edit("shardkv.statemachine.ttl", "elif is_locked(key):", "elif False:"),
+        ("ttl", "stalls"),
+    ),
+    # Exports and overwrites
+    "an export drops a collection whose segments are replaced": (
+        Edit("shardkv.redis.segment_export", "if version == row.version:", "if True:"),
+        (*LARGE, "exports"),
+    ),
+    "an export gives a replaced collection the TTL of the listed one": (
+        Edit("shardkv.redis.segment_export", "data, version, ttl = ", "data, version, _ = "),
+        (*LARGE, "exports", "ttl"),
+    ),
+    "an export drops a key that stops or starts being a file": (
+        Edit("shardkv.cli.export_command", "await add_replacement(row.key)", "pass"),
+        ("exports", "files", "stalls"),
+    ),
+    # Moves and writes
+    "a move misses a batch or transaction in the shard that it is copying": (
+        Edit(
+            STORE_MACHINE,
+            "apply_buffered_writes(overlay, self._track_changes(held, rows))",
+            "apply_buffered_writes(overlay, rows)",
+        ),
+        MOVES,
+    ),
+    "a move misses the commit of a transaction across groups": (
+        Edit(
+            STORE_MACHINE,
+            "rows = self._track_changes(held, rows)\n        part = held.txns.pop_part(",
+            "part = held.txns.pop_part(",
+        ),
+        MOVES,
+    ),
+    "a move misses a range delete": (
+        Edit(
+            "shardkv.statemachine.range_delete",
+            "rows.delete(base + key)",
+            "getattr(rows, '_rows', rows).delete(base + key) if held.changes else "
+            "rows.delete(base + key)",
+        ),
+        (*MOVES, "prefix_deletes"),
+    ),
+    "a move misses a change of a TTL": (
+        Edit(
+            "shardkv.statemachine.ttl",
+            "            self.set_ttl(rows, key, version, ttl)\n        elif entry",
+            "            tracks = type(rows).__name__ == 'ChangeTrackingRows'\n"
+            "            self.set_ttl(rows._rows if tracks else rows, key, version, ttl)\n"
+            "        elif entry",
+        ),
+        (*MOVES, "ttl"),
+    ),
 }
 
 
@@ -103,3 +223,27 @@ def test_the_workload_finds_the_bug(name: str) -> None:
     assert failed is not None
     print(f"seed {failed.plan.seed}: {failed.failure}")
     assert not simulate(failed.plan).failure, "the plan must pass without the bug"
+
+
+def seeds_needed(name: str) -> int | None:
+    """Return a seed by which an ordinary campaign has found a bug.
+
+    To save time, this skips the seeds that lack one of the bug's features.
+    """
+    inject, features = BUGS[name]
+    needed = {*features} - {*REDIS, "http", "grpc"}
+    for seed in CAMPAIGN_SEEDS:
+        if needed <= (plan := generate(seed, LENGTH)).features:
+            with pytest.MonkeyPatch.context() as patch:
+                inject(patch)
+                result = simulate(plan)
+            if result.failure and not simulate(result.plan).failure:
+                return seed
+    return None
+
+
+if __name__ == "__main__":
+    logging.disable(logging.CRITICAL)
+    for each in BUGS:
+        if all(word in each for word in sys.argv[1:]):
+            print(f"{seeds_needed(each) or 'none':>5}  {each}", flush=True)

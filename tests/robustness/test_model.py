@@ -13,6 +13,7 @@ from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends.redis_api import Redis, ask_redis_py
 from tests.robustness.generator import generate
+from tests.robustness.model import Permissions
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 from tests.support.redis_wire import real_server
 
@@ -20,7 +21,8 @@ REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes", "scripts", "d
 
 
 @pytest.mark.parametrize(
-    "name", ["model", "native_model", "redis_model", "checker", "steps", "calls", "generator"]
+    "name",
+    ["model", "native_model", "redis_model", "checker", "steps", "calls", "stalls", "generator"],
 )
 def test_the_model_imports_nothing_from_the_product(name: str) -> None:
     tree = ast.parse(Path(__file__).with_name(f"{name}.py").read_text())
@@ -95,3 +97,86 @@ def test_a_key_that_is_created_again_needs_a_higher_version(version: int, expect
     put = Outcome(Call("python", "admin", "put", ("k", "v", None, None)), 0, 0, None, 7)
 
     assert is_accepted(put, outcome("DEL k", 1, 1), put._replace(version=version)) is expected
+
+
+def native(op: str, *args: Any, result: Any = None, at: float = 0, until: float = 0) -> Outcome:
+    return Outcome(Call("python", "admin", op, args), at, until or at + 0.001, result)
+
+
+def is_accepted_stalled(stalled: Outcome, meanwhile: list[Outcome], *after: Outcome) -> bool:
+    """Check a history that starts with the keys `a` and `b`, whose value is `old`."""
+    checker = Checker()
+    try:
+        checker.check([outcome("MSET a old b old", "OK", 0)])
+        checker.begin_stalled(stalled)
+        for each in meanwhile:
+            checker.check([each])
+        checker.end_stalled()
+        for each in after:
+            checker.check([each])
+    except Violation:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ([("a", "old"), ("b", "old")], True),
+        ([("a", "old"), ("b", "new")], True),
+        ([("a", "new"), ("b", "old")], True),
+        ([("a", "new")], False),
+        ([("a", "other"), ("b", "new")], False),
+    ],
+)
+def test_a_stalled_listing_sees_each_key_at_a_time_of_its_own(rows: Any, expected: bool) -> None:
+    listing = native("scan", "", result=rows, at=1, until=9)
+
+    assert is_accepted_stalled(listing, [outcome("MSET a new b new", "OK", 2)]) is expected
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [(["old", "old"], True), (["new", "new"], True), (["old", "new"], False)],
+)
+def test_a_stalled_call_that_names_its_keys_is_atomic(values: list[str], expected: bool) -> None:
+    read = outcome("MGET a b", values, 1, 9)
+
+    assert is_accepted_stalled(read, [outcome("MSET a new b new", "OK", 2)]) is expected
+
+
+@pytest.mark.parametrize(
+    ("seen", "deleted", "left", "expected"),
+    [
+        ("old", 2, [None, None], True),
+        ("old", 2, ["new", None], True),
+        (None, 2, ["new", None], True),
+        (None, 2, [None, None], False),  # It would have deleted the key twice.
+        ("old", 2, [None, "old"], False),
+        ("old", 1, ["new", None], False),
+    ],
+)
+def test_a_stalled_range_delete_deletes_each_key_once(
+    seen: str | None, deleted: int, left: list[str | None], expected: bool
+) -> None:
+    delete = native("delete_range", "", None, False, result=deleted, at=1, until=9)
+    meanwhile = [outcome("GET a", seen, 2), outcome("SET a new", "OK", 3)]
+
+    assert is_accepted_stalled(delete, meanwhile, outcome("MGET a b", left, 10)) is expected
+
+
+@pytest.mark.parametrize(
+    ("key", "may_read", "may_write"),
+    [
+        ("in/a", True, False),
+        ("out/a", True, True),
+        ("{out/7}name", True, True),
+        ("{out}/name", True, True),
+        ("{out}/lock/1", False, False),
+        ("other", False, False),
+    ],
+)
+def test_permissions_follow_the_manual(key: str, may_read: bool, may_write: bool) -> None:
+    user = Permissions(reads=("in/",), writes=("out/",))
+
+    assert (user.covers(key), user.covers(key, write=True)) == (may_read, may_write)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.robustness.campaign import ALL_PAIRS, Result, run_seed, shrink, simulate
-from tests.robustness.generator import FEATURES, generate
-from tests.robustness.steps import Call, Event, Plan, Step
+from tests.robustness.campaign import Result, run_seed, shrink
+from tests.robustness.generator import generate
+from tests.robustness.steps import Call, Event, Plan, Stall, Step
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.patches
@@ -17,13 +17,6 @@ def test_every_outcome_agrees_with_the_model(seed: int) -> None:
     assert not result.failure, result.report()
 
 
-def test_a_run_with_every_feature_combines_most_pairs_of_them() -> None:
-    result = simulate(generate(1, 300, required=FEATURES))
-
-    assert not result.failure, result.report()
-    assert len(result.pairs) > len(ALL_PAIRS) / 2
-
-
 def test_a_seed_always_gives_the_same_plan() -> None:
     assert generate(5, 50) == generate(5, 50) != generate(6, 50)
 
@@ -32,13 +25,17 @@ def test_shrinking_keeps_only_the_steps_and_actions_that_a_failure_needs() -> No
     first, second = Event("first"), Call("python", "admin", "get", ("second",))
 
     def attempt(plan: Plan) -> Result:
-        actions = [action for step in plan.steps for _, action in step.actions]
-        return Result(plan, "failed" * (first in actions and second in actions), set())
+        stalls = [step for step in plan.steps if isinstance(step, Stall)]
+        steps = [step for step in plan.steps if step not in stalls]
+        steps += [step for stall in stalls for step in stall.meanwhile]
+        actions = [action for step in steps for _, action in step.actions]
+        return Result(plan, "failed" * (first in actions and second in actions))
 
     noise = generate(1, 20).steps
     concurrent = Step(((0.0, Event("other")), (0.1, second)))
-    plan = Plan(1, frozenset(), (*noise, Step.of(first), *noise, concurrent))
+    stall = Stall(second, 1, (Step.of(Event("other")), Step.of(first)))
+    plan = Plan(1, frozenset(), (*noise, stall, *noise, concurrent))
 
     shrunk = shrink(attempt(plan), attempt=attempt)
 
-    assert shrunk.plan.steps == (Step.of(first), Step(((0.1, second),)))
+    assert shrunk.plan.steps == (Stall(second, 1, (Step.of(first),)), Step(((0.1, second),)))

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
 
+from labrpc.errors import Refused
 from labrpc.grpc.authorization import PeerInfo
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
@@ -55,7 +56,9 @@ class Connections:
         keeper = self._judged.keeper
         judge = RpcAuthorizer(keeper, CLUSTER, b"", None, keys=lambda: assembly.authorizing)
         users, caller = keeper.users, judge.policy_for(self._partner)
-        handler = port._handlers.get(f"stands for {method}") or port._handlers[method]
+        handler = port._handlers.get(f"stands for {method}") or port._handlers.get(method)
+        if handler is None:
+            raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if caller is not None:
             handler = caller.authorize_call(method, body, handler)
         answer: bytes = await handler(body)

@@ -6,6 +6,7 @@ from typing import Any
 from labrpc.grpc import kv_pb2 as pb
 from tests.robustness.frontends.replies import (
     Versioned,
+    bounds,
     decode,
     encode,
     file_bytes,
@@ -71,6 +72,9 @@ class Grpc:
     async def once(self, key: str, name: str, op: str, *args: Any) -> None:
         await getattr(Grpc(self._call, request_id=name), op)(key, *args)
 
+    async def at_level(self, key: str, consistency: str, op: str, *args: Any) -> None:
+        await getattr(Grpc(self._call, consistency=_level(consistency)), op)(key, *args)
+
     async def renew(self, key: str, version: int) -> bool:
         keys = [pb.RenewedKey(key=encode(key), version=version)]
         return not (await self._ask("Renew", keys=keys)).gone
@@ -99,14 +103,21 @@ class Grpc:
             (r.key, r.value) for r in await self._rows("ListRange", values=True, **fields)
         )
 
-    async def delete_range(self, start: str, end: str) -> int:
-        return (await self._ask("DeleteRange", start=encode(start), end=encode(end)))[-1].deleted
+    async def scan_range(self, start: str, end: str | None, reverse: bool) -> list[Any]:
+        rows = await self._rows("ListRange", values=True, reverse=reverse, **bounds(start, end))
+        return visible_rows((row.key, row.value) for row in rows)
+
+    async def delete_range(self, start: str, end: str | None, dry_run: bool) -> int:
+        return await self._delete_keys(**bounds(start, end), dry_run=dry_run)
+
+    async def _delete_keys(self, **fields: Any) -> int:
+        return (await self._ask("DeleteRange", all_keys=True, **fields))[-1].deleted
 
     async def delete_many(self, *keys: str) -> list[bool]:
         return list((await self._ask("DeleteMany", keys=map(encode, keys))).existed)
 
     async def delete_prefix(self, prefix: str, dry_run: bool) -> int:
-        return (await self._ask("DeleteRange", prefix=encode(prefix), dry_run=dry_run))[-1].deleted
+        return await self._delete_keys(prefix=encode(prefix), dry_run=dry_run)
 
     async def write_file(self, key: str, content: str, if_version: int | None) -> Versioned:
         async def requests() -> AsyncIterator[pb.PutFileRequest]:
@@ -131,7 +142,13 @@ class Grpc:
 
 
 def _consistency(level: str) -> dict[str, Any]:
-    return {"consistency": level.upper(), "max_age_seconds": 0 if level == "stale" else None}
+    max_age = 0 if level in ("stale", "one") else None
+    return {"consistency": _level(level), "max_age_seconds": max_age}
+
+
+def _level(name: str) -> str:
+    """Return a level's name in the protocol, which has none for the aliases of the default."""
+    return name.upper() if name.upper() in pb.Consistency.keys() else "LINEARIZABLE"  # noqa: SIM118
 
 
 def _operation(op: str, key: str, *args: Any) -> pb.BatchOperation:

@@ -36,7 +36,7 @@ class Http:
 
     async def _send(self, request: str, key: str = "", body: Any = b"", **headers: Any) -> Any:
         """Send a request such as `GET /kv/{}?ttl=true`, with bytes or JSON as its body."""
-        method, target = request.replace("{}", quote(key, safe="")).split()
+        method, target = request.replace("{}", quote(encode(key), safe="")).split()
         named = {name.replace("_", "-"): str(v) for name, v in headers.items() if v is not None}
         if body:
             is_raw = isinstance(body, bytes)
@@ -100,8 +100,11 @@ class Http:
         await getattr(Http(self._ask, self._pending, {"idempotency-key": name}), op)(key, *args)
 
     async def write_at_one(self, key: str, op: str, *args: Any) -> None:
+        await self.at_level(key, "one", op, *args)
+
+    async def at_level(self, key: str, consistency: str, op: str, *args: Any) -> None:
         async def ask(method: str, target: str, *rest: Any) -> Any:
-            return await self._ask(method, f"{target}?consistency=one", *rest)
+            return await self._ask(method, f"{target}?consistency={consistency}", *rest)
 
         await getattr(Http(ask, self._pending), op)(key, *args)
 
@@ -136,15 +139,23 @@ class Http:
         files = (await self._json("GET /files?prefix={}", prefix))["files"]
         return visible(json_bytes(file, "key") for file in files)
 
-    async def delete_range(self, start: str, end: str) -> int:
-        return (await self._json(f"DELETE /kv?start={{}}&end={quote(end)}", start))["deleted"]
+    async def scan_range(self, start: str, end: str | None, reverse: bool) -> list[Any]:
+        options = f"{_bounds(start, end)}&values=true&reverse={json.dumps(reverse)}"
+        rows = await self._rows(f"GET /kv?{options}", "")
+        return visible_rows((json_bytes(row, "key"), json_bytes(row, "value")) for row in rows)
+
+    async def delete_range(self, start: str, end: str | None, dry_run: bool) -> int:
+        return await self._delete_keys(_bounds(start, end), dry_run)
 
     async def delete_many(self, *keys: str) -> list[bool]:
         reply = await self._json("POST /delete", "", {"keys": keys})
         return [row["existed"] for row in reply["keys"]]
 
     async def delete_prefix(self, prefix: str, dry_run: bool) -> int:
-        reply = await self._json(f"DELETE /kv?prefix={{}}&dry_run={str(dry_run).lower()}", prefix)
+        return await self._delete_keys(f"prefix={quote(encode(prefix))}", dry_run)
+
+    async def _delete_keys(self, query: str, dry_run: bool) -> int:
+        reply = await self._json(f"DELETE /kv?{query}&all_keys=true&dry_run={json.dumps(dry_run)}")
         return reply["would_delete" if dry_run else "deleted"]
 
     async def misplace_option(self, request: str, key: str, place: str) -> None:
@@ -193,7 +204,11 @@ class Http:
 
 
 def _consistency(level: str) -> str:
-    return f"consistency={level}" + "&max_age=0" * (level == "stale")
+    return f"consistency={level}" + "&max_age=0" * (level in ("stale", "one"))
+
+
+def _bounds(start: str, end: str | None) -> str:
+    return f"start={quote(encode(start))}" + ("" if end is None else f"&end={quote(encode(end))}")
 
 
 def _operation(op: str, key: str, *args: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.transactions import Add, AtLeast, Value, Version
 from tests.robustness.frontends.replies import (
     Versioned,
+    bounds,
     decode,
     encode,
     exported_keys,
@@ -40,7 +41,7 @@ class ClientState:
     """
 
     directory: Path
-    export_native: Callable[[str, Path, bool], Awaitable[None]]
+    export_native: Callable[[Any, str, Path, bool], Awaitable[None]]
     exports: int = 0
     last_export: Path | None = None
     locks: dict[tuple[str, str], Any] = field(default_factory=dict)
@@ -148,6 +149,9 @@ class Python:
         fields.pop("if_version" if op == "append" else "", None)
         await getattr(self._kv, op)(**fields, idempotency_key=name)
 
+    async def at_level(self, key: str, consistency: str, op: str, *args: Any) -> None:
+        await getattr(self._kv, op)(**_operation(op, key, *args)._asdict(), consistency=consistency)
+
     async def renew(self, key: str, version: int) -> bool:
         return not await self._kv.renew({key: version})
 
@@ -169,30 +173,39 @@ class Python:
         await self._kv.put_many(dict.fromkeys(keys, value), ttl=_ttl(ttl))
 
     async def scan(self, prefix: str, reverse: bool, consistency: str) -> list[Any]:
-        rows = self._kv.list(prefix, values=True, reverse=reverse, **_consistency(consistency))
+        options = {"reverse": reverse, **_consistency(consistency)}
+        rows = self._kv.list(encode(prefix), values=True, **options)
         return visible_rows([(row.key, row.value) async for row in rows])
 
-    async def delete_range(self, start: str, end: str) -> int:
-        return await self._kv.delete_range(start, end)
+    async def scan_range(self, start: str, end: str | None, reverse: bool) -> list[Any]:
+        rows = self._kv.list(**bounds(start, end), values=True, reverse=reverse)
+        return visible_rows([(row.key, row.value) async for row in rows])
+
+    async def delete_range(self, start: str, end: str | None, dry_run: bool) -> int:
+        if dry_run:
+            return await self._kv.count(**bounds(start, end))
+        return await self._kv.delete_range(**bounds(start, end), all_keys=True)
 
     async def expire(self, key: str, ttl: float | None) -> bool:
         return await (self._kv.persist(key) if ttl is None else self._kv.expire(key, ttl))
 
     async def list_keys(self, prefix: str) -> list[str]:
-        return visible([row.key async for row in self._kv.list(prefix)])
+        return visible([row.key async for row in self._kv.list(encode(prefix))])
 
     async def delete_many(self, *keys: str) -> list[bool]:
         return list((await self._kv.delete_many(keys)).values())
 
     async def delete_prefix(self, prefix: str, dry_run: bool) -> int:
-        return await (self._kv.count(prefix) if dry_run else self._kv.delete_prefix(prefix))
+        if dry_run:
+            return await self._kv.count(encode(prefix))
+        return await self._kv.delete_prefix(encode(prefix), all_keys=True)
 
     async def export(self, prefix: str, format: str, keep_ttl: bool) -> list[str]:
         state = self._state
         state.exports += 1
         path = state.directory / f"{state.exports}.{format}"
         if format == "native":
-            await state.export_native(prefix, path, keep_ttl)
+            await state.export_native(self._kv, prefix, path, keep_ttl)
             path /= "keys.jsonl"
         else:
             with warnings.catch_warnings(action="ignore", category=UserWarning):
@@ -329,7 +342,7 @@ def _ttl(ttl: Any) -> Any:
 
 
 def _consistency(level: str) -> dict[str, Any]:
-    return {"consistency": level} | ({"max_age": 0} if level == "stale" else {})
+    return {"consistency": level} | ({"max_age": 0} if level in ("stale", "one") else {})
 
 
 def _operation(op: str, key: str, *args: Any) -> Any:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import redis
 
-from tests.robustness.frontends.replies import INTERNAL
+from tests.robustness.frontends.replies import SIBLING
 from tests.robustness.model import DATABASE_1, Error
 from tests.robustness.steps import UNKNOWN
 
@@ -35,8 +35,8 @@ class Redis:
         reply = _redis_reply(await self._ask(*[["SELECT", "1"]] * is_in_1, *map(list, sent)))
         if is_in_1:
             await self._ask(["SELECT", "0"])
-        if commands[0][0] == "KEYS" and isinstance(reply, list):  # It lists siblings and claims.
-            return [key for key in reply if "{" not in key or not INTERNAL.fullmatch(key)]
+        if commands[0][0] == "KEYS" and isinstance(reply, list):  # It lists siblings.
+            return [key for key in reply if not SIBLING.fullmatch(key)]
         return reply
 
     async def script(self, *commands: Sequence[str]) -> Any:

@@ -12,7 +12,7 @@ from tests.robustness.model import DELETION, ENCODED, FILE
 from tests.robustness.redis_model import RESERVED
 from tests.robustness.steps import BYSTANDERS
 
-INTERNAL: Final = re.compile(r".*\{.*/(copy|lock)/[0-9a-f]{16,}|\0\xff.*", re.DOTALL)
+SIBLING: Final = re.compile(r".*\{.*/copy/[0-9a-f]{16,}", re.DOTALL)
 
 
 class Versioned(NamedTuple):
@@ -22,6 +22,10 @@ class Versioned(NamedTuple):
 
 def encode(text: str) -> bytes:
     return text.encode("latin-1")
+
+
+def bounds(start: str, end: str | None) -> dict[str, bytes | None]:
+    return {"start": encode(start), "end": None if end is None else encode(end)}
 
 
 def decode(key: str, data: bytes | None) -> str | None:
@@ -34,13 +38,9 @@ def decode(key: str, data: bytes | None) -> str | None:
 
 
 def visible(keys: Iterable[bytes]) -> list[str]:
-    """Return the listed keys without the segments, siblings and lock claims among them."""
+    """Return the listed keys without siblings, which the model keeps apart."""
     names = [key.decode("latin-1") for key in keys]
-    return sorted(
-        name
-        for name in names
-        if name in BYSTANDERS or not (RESERVED.fullmatch(name) or INTERNAL.fullmatch(name))
-    )
+    return sorted(name for name in names if not SIBLING.fullmatch(name))
 
 
 def visible_rows(rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[str, str | None]]:
@@ -74,9 +74,12 @@ def exported_keys(path: Path, format: str) -> list[str]:
         cells = [row["key"] for row in csv.DictReader(text.splitlines(True))]
         return visible(b64decode(c[7:]) if c.startswith("base64:") else encode(c) for c in cells)
     records = map(json.loads, text.splitlines())
-    return visible(
+    keys = visible(
         {json_bytes(each, "key") or json_bytes(each, "file") for each in records} - {b""}
     )
+    if format == "native":  # It holds the segments of its collections.
+        return [key for key in keys if key in BYSTANDERS or not RESERVED.fullmatch(key)]
+    return keys
 
 
 def json_bytes(fields: dict[str, Any], name: str) -> bytes:

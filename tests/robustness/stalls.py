@@ -1,0 +1,158 @@
+"""Generates the steps in which a call or a background job is stalled while others run."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from tests.robustness.calls import FORMATS, NO_VIEW, CallGenerator, may_overlap, read_all
+from tests.robustness.steps import Call, Event, Stall, Step
+
+_RPCS_MAX: Final = {"write_file": 9, "import_": 14, "export": 9, "read_file": 4}
+"""Roughly how many RPCs a call sends before its last one, if that is not about five."""
+
+
+class StallGenerator(CallGenerator):
+    """Makes sequences of steps. The caller must `note` each step before it takes the next."""
+
+    def _fill(self, key: str, kind: str = "") -> Iterator[Step]:
+        """Write a value that takes several rows: a large collection, or a file with chunks."""
+        kind = kind or self._rng.choice(
+            [*self._kinds[1:], *["file"] * 3 * ("files" in self._on), ""]
+        )
+        yield Step.of(self._large_write(key, kind, replaces=True))
+
+    def _large_write(self, key: str, kind: str, *, replaces: bool) -> Call:
+        if kind == "file":
+            content = f"f{next(self._numbers)}*{self._rng.choice([50, 3000, 5000])}"
+            return self._native(NO_VIEW, "write_file", key, content, None, user="admin")
+        if kind in ("", "string"):
+            return Call("python", "admin", "put", (key, self._value(), self._ttl(), None))
+        adds = [self._typed_commands(key, key, kind)[0] for _ in range(4)]
+        return self._redis(*[("DEL", key)] * replaces, *adds, user="admin")
+
+    def _disturbance(self, key: str) -> Call:
+        """Return a call that probably changes the key."""
+        rng, entry = self._rng, self._guess.entries.get(key)
+        kind = entry.kind if entry else rng.choice(self._kinds)
+        makers = [
+            *[lambda: self._call(key)] * 4,
+            lambda: self._call(self._key()),
+            lambda: self._large_write(key, kind, replaces=False),
+            lambda: self._large_write(key, kind, replaces=True),
+            lambda: next(self._fill(key)).actions[0][1],
+            lambda: self._write_at_level(key),
+        ]
+        call = rng.choice(makers)()
+        assert isinstance(call, Call)
+        return call
+
+    # Stalled calls
+
+    def _stalled_call(self) -> Iterator[Step | Stall]:
+        rng, key = self._rng, self._key()
+        subjects = ["range", "transaction"] + ["redis"] * 2 * bool(self._gateways)
+        subjects += ["export", "export", "import_"] * ("exports" in self._on)
+        subjects += ["write_file", "write_file", "read_file"] * ("files" in self._on)
+        subject = rng.choice(subjects)
+        if subject == "read_file" or rng.random() < 0.7:
+            yield from self._fill(key, "file" if subject == "read_file" else "")
+        prefix = rng.choice([key, key[:4], key[:4], ""])
+        arguments = prefix, rng.choice(["native", "native", rng.choice(FORMATS)]), True
+        export = Call("python", "admin", "export", arguments)
+        import_ = Call("python", "admin", "import_", ("",))
+        if subject == "import_":
+            yield Step.of(export)
+        call = {"export": export, "import_": import_}.get(subject) or self._long_call(subject, key)
+        call = call._replace(via="python2") if call.via == "python" else call
+
+        meanwhile: list[Step] = []
+        for _ in range(rng.choice([1, 1, 2, 3])):
+            meanwhile += [Step.of(Event("advance", (call.process, 1)))] * bool(meanwhile)
+            meanwhile.append(self.note(Step.of(self._during(call, key))))
+        jobs = self._collectors(call) if rng.random() < 0.5 else []
+        job = rng.choice(jobs) if jobs else ""
+        is_race = bool(job) and rng.random() < 0.5  # The collector stalls too, and finishes last.
+        if job:
+            event = self._stall_event(job, key) if is_race else Event(job)
+            meanwhile.insert(rng.choice([0, len(meanwhile)]), Step.of(event))
+        yield Stall(call, rng.randint(0, _RPCS_MAX.get(call.op, 5)), tuple(meanwhile))
+
+        if is_race:
+            yield Step.of(Event("resume", (job,)))
+        if subject == "export":
+            yield Step.of(import_)
+        yield from self._read_back(key)
+
+    def _long_call(self, subject: str, key: str) -> Call:
+        while True:
+            if subject == "range":
+                call = self._range_call("admin")
+            elif subject == "transaction":
+                call = self._native(NO_VIEW, "txn", *self._transaction(key))
+            elif subject == "read_file":
+                call = self._native(NO_VIEW, "read_file", key)
+            elif subject == "write_file":
+                call = self._large_write(key, "file", replaces=True)
+            else:
+                kind = self._kind(key)
+                read, write = self._redis(read_all(key, kind)), self._redis(self._command(key))
+                grow = self._large_write(key, kind, replaces=self._rng.random() < 0.3)
+                call = self._rng.choice([read, write, write, grow, grow])
+            if may_overlap([call]) and call.op != "put":
+                return call
+
+    def _collectors(self, call: Call) -> list[str]:
+        """Return the enabled collectors that could take what a call has written or is reading."""
+        is_bulk = call.op in ("export", "import_")
+        names = ["collect_files"] * (is_bulk or call.op.endswith("file"))
+        names += ["sweep"] * (is_bulk or call.op == "redis")
+        return [name for name in names if name in self._on]
+
+    def _during(self, stalled: Call, key: str) -> Call | Event:
+        rng = self._rng
+        if "move_shard" in self._on and rng.random() < 0.08:
+            return Event("move_shard", (key,))
+        if "ttl" in self._on and rng.random() < 0.08:
+            return Event("sleep", (rng.choice(self._short_ttls) + 0.3,))
+        while True:
+            is_range = stalled.keys is not None and rng.random() < 0.1
+            call = self._range_call() if is_range else self._disturbance(key)
+            if call.via == stalled.via and call.via.startswith("redis"):
+                call = call._replace(via="redis1" if call.via == "redis0" else "redis0")
+            is_checkable = call.op != "renew" and may_overlap([stalled, call])
+            if call.process != stalled.process and is_checkable:
+                return call
+
+    # Stalled background jobs
+
+    def _stall_event(self, job: str, key: str) -> Event:
+        rpcs_max = {"move_shard": 2, "sweep": 12, "collect_files": 7, "expire_keys": 0}[job]
+        return Event("stall", (job, self._rng.randint(0, rpcs_max), key))
+
+    def _stalled_job(self) -> Iterator[Step]:
+        """Run a move or a collector one request at a time, with calls between the requests."""
+        rng, key = self._rng, self._key()
+        names = ("move_shard", "move_shard", "move_shard", "sweep", "sweep", "collect_files")
+        jobs = [name for name in names if name in self._on] + ["expire_keys"] * ("ttl" in self._on)
+        if not jobs:
+            return
+        job = rng.choice(jobs)
+        if job == "expire_keys":
+            yield Step.of(self._stall_event(job, key))
+            yield Step.of(Call("python", "admin", "expire", (key, 0.05)))
+            yield Step.of(Event("sleep", (0.4,)))
+        else:
+            for _ in range(1 if job == "move_shard" else 2):  # The first value becomes garbage.
+                yield from self._fill(key, "file" if job == "collect_files" else "")
+            yield Step.of(self._stall_event(job, key))
+        for _ in range(rng.choice([2, 4, 6])):
+            choice = rng.random()
+            if job == "move_shard" and choice < 0.25:
+                yield Step.of(self._write_at_level(key))
+            else:
+                yield Step.of(self._range_call() if choice > 0.9 else self._disturbance(key))
+            if rng.random() < 0.3:
+                yield Step.of(self._native(NO_VIEW, "get", key, self._consistency()))
+            if rng.random() < 0.6:
+                yield Step.of(Event("advance", (job, 1)))
+        yield Step.of(Event("resume", (job,)))
+        yield from self._read_back(key)
