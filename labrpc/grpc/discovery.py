@@ -1,5 +1,6 @@
 """Discover a node's cluster ID, which a client must include in its handshake."""
 
+import re
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, Unreachable
@@ -11,6 +12,12 @@ from labrpc.grpc.tls import Tls, dial
 from labrpc.transport import Address
 
 _STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
+_DROPPED: Final = re.compile(r"closed|reset by peer|broken pipe|connection was lost", re.IGNORECASE)
+"""Matches the ways in which grpcio and `http2.py` report that the peer ended the connection."""
+
+
+class Dropped(Unreachable):
+    """The port accepted the connection and closed it at once, as gRPC does on a full port."""
 
 
 class ClusterInfo(NamedTuple):
@@ -51,7 +58,8 @@ async def fetch_cluster_info(
                     raise Refused("UNAUTHENTICATED", reason) from None
                 if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
-                raise Unreachable(f"{address} cannot be reached: {why}") from None
+                kind = Dropped if _DROPPED.search(details) else Unreachable
+                raise kind(f"{address} cannot be reached: {why}") from None
             if code == "UNIMPLEMENTED":
                 details = (
                     "the server at this address has no client service; check that this is the "

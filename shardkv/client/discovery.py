@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo, fetch_cluster_info
+from labrpc.grpc.discovery import ClusterInfo, Dropped, fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
@@ -23,6 +23,11 @@ PAUSE_SECONDS_MAX: Final = 1.0
 """The initial delay and the bounds of the exponential backoff between attempts."""
 LAST_ATTEMPT_SECONDS: Final = 0.1
 """Time reserved for the last attempt before the deadline."""
+FULL_PORT_SECONDS: Final = 4.0
+"""How long a port that drops connections is retried in any case.
+
+After a burst of connections, a node takes up to two seconds to close the idle ones.
+"""
 CLUSTER_BYTES: Final = 16
 _TRANSIENT: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNKNOWN", "CANCELLED"})
 """Transient status codes. Any other rejection is permanent for this request and address."""
@@ -39,21 +44,22 @@ async def find_cluster(
 
     Args:
         retry: Whether to retry an unreachable address until the timeout, because a program may
-            start before the store does. If false, each address is tried once.
+            start before the store does. If false, an address is retried only while its port seems
+            to be full.
 
     Raises:
         Unavailable: No address responded in time. The message gives the reason for each.
         ClusterMismatch: Two addresses belong to different clusters.
     """
     loop = asyncio.get_running_loop()
-    until = loop.time() + timeout
+    until, full_until = loop.time() + timeout, loop.time() + FULL_PORT_SECONDS
     found: dict[str, ClusterInfo] = {}
     failures: dict[str, str] = {}
 
     async def query(address: str) -> None:
         pause, left = INITIAL_PAUSE_SECONDS, timeout
         while True:
-            is_permanent = False
+            is_permanent, may_retry = False, retry
             try:
                 answer = await fetch_cluster_info(Address(address), timeout=left, tls=tls)
             except RpcError as error:
@@ -61,13 +67,14 @@ async def find_cluster(
                 if address not in failures or loop.time() < until:
                     failures[address] = str(error).removeprefix(f"{address} ")
                 is_permanent = isinstance(error, Refused) and error.code not in _TRANSIENT
+                may_retry = retry or (isinstance(error, Dropped) and loop.time() < full_until)
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
                 failures[address] = "responds, but does not belong to a cluster"
             pause = min(pause, until - loop.time() - LAST_ATTEMPT_SECONDS)
-            if is_permanent or found or not retry or pause < PAUSE_SECONDS_MIN:
+            if is_permanent or found or not may_retry or pause < PAUSE_SECONDS_MIN:
                 return
             await asyncio.sleep(pause)
             pause, left = min(2 * pause, PAUSE_SECONDS_MAX), until - loop.time()

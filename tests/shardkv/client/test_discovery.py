@@ -3,6 +3,7 @@
 import asyncio
 import math
 import socket
+import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -299,3 +300,32 @@ def test_unresponsive_node_does_not_extend_discovery_timeout() -> None:
     assert time.monotonic() - begun < 5
     assert address in str(refused.value)
     assert DEAD in str(refused.value)
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_port_that_drops_connections_is_retried_even_without_retry(resets, monkeypatch):
+    """gRPC drops connections while its port is full, until the node has closed idle ones."""
+    attempts = []
+
+    def drop(_, writer):
+        if resets:
+            linger = struct.pack("ii", 1, 0)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        writer.transport.abort()
+
+    async def full_at_first(address, **options):
+        attempts.append(address)
+        return ClusterInfo(ONE) if len(attempts) > 1 else await fetch(address, **options)
+
+    fetch = discovery.fetch_cluster_info
+    monkeypatch.setattr(discovery, "fetch_cluster_info", full_at_first)
+
+    async def main():
+        async with await asyncio.start_server(drop, "127.0.0.1", 0) as port:
+            address = f"127.0.0.1:{port.sockets[0].getsockname()[1]}"
+            assert (await find_cluster([address], timeout=10, retry=False)).cluster == ONE
+        attempts.clear()
+        with pytest.raises(Unavailable, match="refused"):
+            await find_cluster([DEAD], timeout=10, retry=False)
+
+    run_steadily(main())
