@@ -1,10 +1,20 @@
 """`shardkv ctl compact`: free the disk space of deleted data now."""
 
+import asyncio
+from functools import partial
+
 import click
 
 from shardkv.admin.compaction import NodeCompaction, compact_nodes, compaction_report
-from shardkv.cli.connection import connect_cluster
-from shardkv.cli.request import Request, cluster_options_with_timeout, print_json, run
+from shardkv.admin.registration import wait_until_known
+from shardkv.cli.connection import ClusterConnection, connect_cluster
+from shardkv.cli.request import (
+    Request,
+    cluster_options_with_timeout,
+    print_json,
+    print_progress,
+    run,
+)
 from shardkv.errors import Unavailable
 from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.util.text import byte_size
@@ -32,13 +42,11 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
     async def work() -> list[NodeCompaction]:
         async with connect_cluster(request, "ctl") as conn:
             conn.require_operator()
-            survey = await conn.survey()
-            addresses = {
-                node: survey.clients[node] for node in survey.seen if node in survey.clients
-            }
-            addresses |= {node: status.client for node, status in survey.seen.items() if status}
-            if not addresses:
-                raise Unavailable("no node responded, so nothing was compacted")
+            deadline = asyncio.get_running_loop().time() + request.timeout
+            progress = partial(print_progress, "compact")
+            fetch = partial(_client_addresses, conn)
+            await wait_until_known(fetch, nodes, deadline=deadline, progress=progress)
+            addresses = await fetch()
             outcomes = []
             async for one in compact_nodes(conn.transport, addresses, nodes, request.timeout):
                 outcomes.append(one)
@@ -53,6 +61,16 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
         click.echo(f"freed {byte_size(report['freed_bytes'])} in total")
     if not report["complete"]:
         raise SystemExit(3)
+
+
+async def _client_addresses(conn: ClusterConnection) -> dict[str, str]:
+    """Return each node's client address. Unlike the directory, a survey needs no controller."""
+    survey = await conn.survey()
+    addresses = {node: survey.clients[node] for node in survey.seen if node in survey.clients}
+    addresses |= {node: status.client for node, status in survey.seen.items() if status}
+    if not addresses:
+        raise Unavailable("no node responded, so nothing was compacted")
+    return addresses
 
 
 def _format_outcome(outcome: NodeCompaction) -> str:

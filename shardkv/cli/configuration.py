@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,7 @@ import click
 
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
+from shardctrler.client import ControllerClient
 from shardctrler.commands import Change, Leave, Move
 from shardctrler.growth import auto_grow_enabled
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
@@ -17,6 +18,7 @@ from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, Vi
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import GID_MAX
+from shardkv.admin.registration import wait_until_registered
 from shardkv.admin.replication_factor import desired_replication
 from shardkv.cli.connection import connect_controller
 from shardkv.cli.options import Switch
@@ -72,16 +74,17 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
     moves between the other groups. `status` shows the progress. If the command is interrupted, run
     it again to finish.
     """
+    nodes = [node for group in groups for node in group.nodes]
     if dry_run:
-        _preview(
-            request, lambda view: configuration.preview_join(view, groups, few_copies=few_copies)
-        )
+        change = partial(configuration.preview_join, specs=groups, few_copies=few_copies)
+        _preview(request, change, nodes)
         return
 
     async def work() -> ConfigNumber:
         deadline = asyncio.get_running_loop().time() + request.timeout
         async with connect_controller(request, "ctl") as (client, conn):
             conn.require_operator()
+            await _wait_for_nodes(request, client, nodes, deadline)
             return await configuration.join_groups(
                 client,
                 conn.transport,
@@ -171,11 +174,22 @@ def query(request: Request, number: int | None) -> None:
     print_result(request, _as_json(config), _as_text(config))
 
 
-def _preview(request: Request, change: Callable[[View], Change]) -> None:
+async def _wait_for_nodes(
+    request: Request, client: ControllerClient, nodes: Sequence[str], deadline: float
+) -> None:
+    progress = partial(print_progress, "join")
+    await wait_until_registered(
+        client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+    )
+
+
+def _preview(request: Request, change: Callable[[View], Change], nodes: Sequence[str] = ()) -> None:
     """Print the effect of a change, or fail if the controller would reject it."""
 
     async def work() -> tuple[ShardConfig, ShardConfig]:
+        deadline = asyncio.get_running_loop().time() + request.timeout
         async with connect_controller(request, "ctl") as (client, _):
+            await _wait_for_nodes(request, client, nodes, deadline)
             view = await client.newest(timeout=request.timeout)
             return view.config, configuration.preview_config(view, change(view))
 

@@ -13,6 +13,7 @@ from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import Directory
 from shardkv.admin.cordons import states_after_cordon, states_after_uncordon
 from shardkv.admin.drain import Drain
+from shardkv.admin.registration import wait_until_registered
 from shardkv.admin.replica_moves import title
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff
@@ -47,7 +48,7 @@ def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     A cordoned node keeps its replicas and continues to serve and vote. The state persists across
     restarts until you run `uncordon` or `forget`. A draining or drained node keeps its state.
     """
-    _set_states(request, partial(states_after_cordon, nodes=nodes), dry_run)
+    _set_states(request, "cordon", nodes, partial(states_after_cordon, nodes=nodes), dry_run)
 
 
 @click.command(
@@ -66,7 +67,7 @@ def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     This cancels a drain. A replica move that has already started still finishes, and replicas that
     were moved away are not moved back.
     """
-    _set_states(request, partial(states_after_uncordon, nodes=nodes), dry_run)
+    _set_states(request, "uncordon", nodes, partial(states_after_uncordon, nodes=nodes), dry_run)
 
 
 @click.command(
@@ -98,6 +99,9 @@ def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
         moved = {}
         async with connect_controller(connect_request, "ctl") as (client, conn):
             conn.require_operator()
+            await wait_until_registered(
+                client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+            )
             command = Drain(client, conn.transport, nodes, deadline=deadline, progress=progress)
             if dry_run:
                 print_dry_run(request, await command.describe_plan())
@@ -128,11 +132,20 @@ def _print_drained(request: Request, moved: Mapping[str, Mapping[int, str]]) -> 
 
 
 def _set_states(
-    request: Request, decide: Callable[[Directory], Mapping[str, NodeState]], dry_run: bool
+    request: Request,
+    verb: str,
+    nodes: Sequence[str],
+    decide: Callable[[Directory], Mapping[str, NodeState]],
+    dry_run: bool,
 ) -> None:
     async def work() -> Directory:
+        deadline = asyncio.get_running_loop().time() + request.timeout
+        progress = partial(print_progress, verb)
         async with connect_controller(request, "ctl") as (client, conn):
             conn.require_operator()
+            await wait_until_registered(
+                client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+            )
             if dry_run:
                 return (await client.newest(timeout=request.timeout)).directory
             return await client.set_node_states(decide, timeout=request.timeout)

@@ -12,6 +12,7 @@ import click
 
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.admin.configuration import GID_MAX
+from shardkv.admin.registration import wait_until_registered
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, title
 from shardkv.cli.connection import ClusterConnection, connect_cluster, connect_controller
@@ -80,7 +81,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     OLD may be dead. One group at a time, NEW is added as a learner and, once it has caught up,
     swapped for OLD in a single joint consensus change, so the group never depends on an additional
     node. The command fails without changing anything if it would leave a group without a live
-    majority.
+    majority. If NEW has not registered yet, the command waits for it until the timeout.
 
     OLD and NEW can be the same node if it restarted under the same name without its data. It then
     gets new replicas in place of those that it lost.
@@ -91,7 +92,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     """
 
     async def work() -> list[MemberChange]:
-        async with _relocation(request, "replace") as relocation:
+        async with _relocation(request, "replace", [new]) as relocation:
             changes = await relocation.plan_replacement(old.node, new, old.gid)
             if dry_run:
                 print_dry_run(request, await relocation.describe_changes(changes))
@@ -295,7 +296,7 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
 
 def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, done: str) -> None:
     async def work() -> None:
-        async with _relocation(request, verb) as relocation:
+        async with _relocation(request, verb, change.arriving) as relocation:
             if dry_run:
                 print_dry_run(request, await relocation.describe_changes([change]))
             else:
@@ -312,16 +313,23 @@ def print_dry_run(request: Request, lines: Sequence[str]) -> None:
 
 
 @asynccontextmanager
-async def _relocation(request: Request, verb: str) -> AsyncIterator[Relocation]:
+async def _relocation(
+    request: Request, verb: str, arriving: Sequence[str] = ()
+) -> AsyncIterator[Relocation]:
+    """Connect, and wait for the `arriving` nodes to register. Other nodes hold replicas already."""
+    progress = partial(print_progress, verb)
     deadline = asyncio.get_running_loop().time() + request.timeout
     connect_request = changed(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
     async with connect_controller(connect_request, "ctl") as (client, conn):
         if verb != "wait":
             conn.require_operator()
+        await wait_until_registered(
+            client, arriving, timeout=connect_request.timeout, deadline=deadline, progress=progress
+        )
         yield await Relocation.create(
             client,
             conn.transport,
             timeout=connect_request.timeout,
             deadline=deadline,
-            progress=partial(print_progress, verb),
+            progress=progress,
         )

@@ -590,8 +590,7 @@ ADMINISTRATION: list[tuple[list[str], int, str]] = [
     (["join", "0=n1"], 2, "must have a group ID from 1 to 2147483647"),
     (["join", "2147483648=n1"], 2, "must have a group ID from 1 to 2147483647"),
     (["join", "99999999999999=n1"], 2, "must be GID=NODE,NODE,..."),
-    (["join", "3=n9"], 1, "unknown node 'n9'; registered nodes: n1, n2, n3"),
-    (["join", "3=n1,n9"], 1, "unknown node 'n9'"),
+    (["remove-replica", "1", "n9"], 1, "unknown node 'n9'; registered nodes: n1, n2, n3"),
     (["join", "3=n1,n1"], 2, "group 3: a node is listed more than once"),
     (["join", "3=n1", "3=n2"], 2, "a group is listed more than once"),
     (

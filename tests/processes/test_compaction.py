@@ -54,7 +54,7 @@ def test_leaders_and_followers_free_deleted_data_on_request(tmp_path: Path) -> N
         assert 'shardkv_compactions_total{database="data"}' in metrics
         assert 'shardkv_compactions_total{database="data"} 0' not in metrics
 
-        assert "unknown node" in cluster.cli("ctl", "compact", "n9").err
+        assert "unknown node" in cluster.cli("ctl", "compact", "n9", "--timeout", "2").err
         cluster.kill("n2")
         ended = cluster.cli("ctl", "compact")
         assert ended.status == 3, ended

@@ -52,7 +52,7 @@ def test_states_are_set_shown_authorized_and_audited(tmp_path: Path) -> None:
         cluster.disable_rebalancing()
         assert ctl(cluster, "cordon", "n5", "--dry-run") == "mark n5 as cordoned\n"
         assert ctl(cluster, "drain", "n2", "--dry-run").startswith("mark n2 as draining\n")
-        unknown = cluster.cli("ctl", "cordon", "n5", "n9")
+        unknown = cluster.cli("ctl", "cordon", "n5", "n9", "--timeout", "2")
         assert unknown.status == 1 and "unknown node 'n9'" in unknown.err
         assert set(status(cluster)["placement"].values()) == {"active"}
 

@@ -217,7 +217,7 @@ def _status_and_ctl(cluster: Cluster) -> None:
         ("leave", "1", "2"): "group 2 is the last one",
         ("move", "8", "1"): "8",
         ("move", "0", "7"): "7",
-        ("join", "3=n9"): "unknown node 'n9'; registered nodes: n1, n2, n3",
+        ("join", "3=n9", "--timeout", "1"): "unknown node 'n9'; registered nodes: n1, n2, n3",
         ("join", "1=n1,n2"): "group 1 already exists on",
     }
     for arguments, words in refusals.items():
