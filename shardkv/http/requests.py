@@ -401,17 +401,19 @@ async def while_connected(request: Request, half_close_seconds: float) -> AsyncI
     """
     loop = asyncio.get_running_loop()
     disconnected = loop.create_task(request.wait_closed(half_close_seconds))
+    is_running = True
     try:
         async with asyncio.timeout(None) as scope:
 
             def on_disconnect(_: object) -> None:
-                scope.reschedule(loop.time())
+                if is_running:  # A disconnect can coincide with the end of the block.
+                    scope.reschedule(loop.time())
 
             disconnected.add_done_callback(on_disconnect)
             try:
                 yield
             finally:
-                disconnected.remove_done_callback(on_disconnect)
+                is_running = False
     except TimeoutError:
         if scope.expired():
             raise (ClientGone if request.is_closed else HalfClosed) from None
