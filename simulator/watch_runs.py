@@ -54,8 +54,8 @@ class Watcher:
             watch = await self._clerk.watch(
                 self.prefix, key=self.key, existing=True, timeout=BEGIN_SECONDS
             )
-            while changes := await watch.some(10):
-                self._apply_events(changes)
+            while True:
+                self._apply_events(await watch.next_batch(10))
                 await asyncio.sleep(self._pause)
         except Closed:
             return

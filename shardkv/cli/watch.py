@@ -76,7 +76,7 @@ def watch(
             )
             async with watching as watch:
                 while left is None or left > 0:
-                    changes = await watch.some(
+                    changes = await watch.next_batch(
                         CHANGE_BATCH_SIZE if left is None else min(left, CHANGE_BATCH_SIZE)
                     )
                     left = None if left is None else left - len(changes)

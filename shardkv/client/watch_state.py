@@ -122,11 +122,6 @@ class WatchState:
             for shard in self._shards.values()
         )
 
-    @property
-    def has_listed(self) -> bool:
-        """Whether the initial listing of every shard is complete."""
-        return all(shard.listed for shard in self._shards.values())
-
     def stage(self, shard: ShardId) -> Stage:
         return self._shards[shard].position.stage
 

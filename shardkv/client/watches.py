@@ -123,6 +123,11 @@ class Feed:
         self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
         self._lists = UserLists(context.network, context.routing, PAGE_SECONDS)
+        self._reported_shards: set[ShardId] = set()
+        """The shards whose existing keys have all been buffered.
+
+        This lags behind `WatchState`, for which a shard is listed before its values are read.
+        """
         self._long_polls: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
         """The task that long-polls each group, and its shards.
 
@@ -167,12 +172,20 @@ class Feed:
             raise Closed()
 
     async def wait(self, until_listed: bool) -> None:
-        """Wait until events are available or the watch is closed. Raise its error if it failed.
+        """Wait until events are available. Raise the watch's error if it failed.
 
         Args:
             until_listed: Also return once the initial listing is complete.
+
+        Raises:
+            Closed: The watch is closed. Closing discards buffered events, so this takes precedence
+                over a complete listing.
         """
-        while not (self.has_changes or self.is_closed or (until_listed and self._has_listed)):
+        while True:
+            if self.is_closed:
+                raise Closed()
+            if self.has_changes or (until_listed and self._has_listed):
+                return
             if self.failure is not None:
                 raise self.failure
             self._changed.clear()
@@ -180,7 +193,7 @@ class Feed:
 
     @property
     def _has_listed(self) -> bool:
-        return self._state is not None and self._state.has_listed
+        return self._state is not None and len(self._reported_shards) == len(self._state.shards)
 
     def pop_many(self, limit: int) -> Sequence[Change]:
         """Remove and return up to `limit` buffered events."""
@@ -569,6 +582,7 @@ class Feed:
         if state.is_established:
             self._established.set()
         await self._read_changes(state, differ)
+        self._reported_shards.update(shards)
         self._changed.set()  # Wake consumers that wait for the end of the listing.
 
     async def _list_rows(
@@ -654,9 +668,12 @@ class Watch:
         if feed is None:
             raise StopAsyncIteration
         while (change := feed.pop()) is None:
-            if feed.is_closed:
-                raise StopAsyncIteration
-            await feed.wait(until_listed=False)
+            try:
+                await feed.wait(until_listed=False)
+            except Closed:
+                if feed.is_closed:  # The program has closed the watch or its store.
+                    raise StopAsyncIteration from None
+                raise
         return change
 
     async def next(self, timeout: float | None = None) -> Change | None:
@@ -672,16 +689,11 @@ class Watch:
             Closed: The watch is closed.
         """
         seconds = None if timeout is None else check_seconds(timeout)
-        await self._establish()
-        feed = self._feed
-        if feed is None or feed.is_closed:
-            raise Closed()
+        feed = await self._open_feed()
         try:
             async with asyncio.timeout(seconds):
                 while (change := feed.pop()) is None:
                     await feed.wait(until_listed=False)
-                    if feed.is_closed:
-                        raise Closed()
         except TimeoutError:
             return None
         return change
@@ -699,18 +711,40 @@ class Watch:
         """The error that ended the watch, or None if it is running or was closed."""
         return None if self._feed is None else self._feed.failure
 
-    async def some(self, most: int, *, until_listed: bool = False) -> Sequence[Change]:
-        """Wait for changes and return up to `most` of them. The result is empty after `aclose`.
+    async def next_batch(self, most: int) -> Sequence[Change]:
+        """Wait for changes and return between 1 and `most` of them.
 
-        Args:
-            until_listed: Also return an empty result once all existing keys have been reported.
+        Raises:
+            Closed: The watch is closed.
         """
-        await self._establish()
-        feed = self._feed
-        if feed is None:
-            return ()
-        await feed.wait(until_listed)
+        feed = await self._open_feed()
+        await feed.wait(until_listed=False)
         return feed.pop_many(most)
+
+    async def initial_batch(self, most: int) -> Sequence[Change]:
+        """Return up to `most` changes, or none if every existing key has been returned.
+
+        An empty result has no other meaning: a listing that is cut short raises an error.
+
+        Raises:
+            Closed: The watch is closed.
+        """
+        feed = await self._open_feed()
+        await feed.wait(until_listed=True)
+        return feed.pop_many(most)
+
+    async def some(self, most: int, *, until_listed: bool = False) -> Sequence[Change]:
+        """The former name of `initial_batch`, and of a `next_batch` that is empty once closed."""
+        if until_listed:
+            return await self.initial_batch(most)
+        first = await anext(self, None)
+        return () if first is None else (first, *self.ready(most - 1))
+
+    async def _open_feed(self) -> Feed:
+        await self._establish()
+        if self._feed is None or self._feed.is_closed:
+            raise Closed()
+        return self._feed
 
     async def __aenter__(self) -> "Watch":
         return await self._establish()

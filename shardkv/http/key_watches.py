@@ -3,7 +3,8 @@
 A stream has a `change` event for each changed key, with the key's latest state as JSON. The `ready`
 event signals that the watch has started and that the existing keys, if requested, have all been
 sent. A browser that loses its connection reconnects automatically and starts a new watch. With
-`existing=true` it misses nothing: any key that is not sent before `ready` has been deleted.
+`existing=true` it misses nothing: any key that is not sent before `ready` has been deleted. A
+stream that the node ends has a `problem` event last, and no `ready` if the listing was cut short.
 """
 
 import asyncio
@@ -12,11 +13,11 @@ from typing import Final
 
 from shardkv.client.watches import Watch, split_changes
 from shardkv.coordination import Change
-from shardkv.errors import ShardKVError
+from shardkv.errors import Closed, ShardKVError
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
-from shardkv.http.problems import BadRequest, overloaded, problem_of
+from shardkv.http.problems import BadRequest, not_ready, overloaded, problem_of
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
 from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
@@ -31,6 +32,7 @@ CHANGE_BATCH_SIZE: Final = 100
 PART_BYTES: Final = 256 * KIB
 """Approximate maximum size of the changes sent in one write, because a client may be slow."""
 READY: Final = b"event: ready\ndata: {}\n\n"
+_SHUTTING_DOWN: Final = not_ready("this node is shutting down; reconnect")
 
 
 class KeyWatches:
@@ -68,23 +70,22 @@ class KeyWatches:
         async with watch:
             yield b"retry: %d\n\n" % RETRY_MS
             try:
-                while changes := await watch.some(CHANGE_BATCH_SIZE, until_listed=True):
+                while changes := await watch.initial_batch(CHANGE_BATCH_SIZE):
                     for part in split_changes(changes, PART_BYTES):
                         yield b"".join(map(_encode_event, part))
                 yield READY
                 while True:
                     try:
                         async with asyncio.timeout(KEEPALIVE_SECONDS):
-                            changes = await watch.some(CHANGE_BATCH_SIZE)
+                            changes = await watch.next_batch(CHANGE_BATCH_SIZE)
                     except TimeoutError:
                         yield b": still here\n\n"
                         continue
-                    if not changes:
-                        return
                     for part in split_changes(changes, PART_BYTES):
                         yield b"".join(map(_encode_event, part))
             except ShardKVError as error:
-                yield b"event: problem\ndata: %b\n\n" % problem_of(error).body()
+                cause = _SHUTTING_DOWN if isinstance(error, Closed) else error
+                yield b"event: problem\ndata: %b\n\n" % problem_of(cause).body()
 
     async def wait_for_change(
         self, clerk: Store, key: bytes, condition: Condition, seconds: float, timeout: float
@@ -104,7 +105,7 @@ class KeyWatches:
                 while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):
-                            change = await anext(watch)
+                            (change,) = await watch.next_batch(1)
                     except TimeoutError:
                         return row
                     row = Row(change.value, change.version)

@@ -419,7 +419,7 @@ class TypedService:
         return kv.ListReply(rows=rows, next_page_token=page.token or "", session=_token(session))
 
     async def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
-        """See `Clerk.watch`."""
+        """See `Clerk.watch`. The stream has no end, so it never finishes with the status OK."""
         if self._limits.watches >= WATCHES_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
@@ -435,13 +435,13 @@ class TypedService:
                 existing=request.existing,
             )
             async with watching as watch:
-                while changes := await watch.some(CHANGES_PER_REPLY, until_listed=True):
+                while changes := await watch.initial_batch(CHANGES_PER_REPLY):
                     for part in split_changes(changes, MIB):
                         await self._ensure_authorized()
                         yield _watch_reply(part)
                 yield kv.WatchReply(ready=True)
-                while changes := await self._next_changes(watch):
-                    for part in split_changes(changes, MIB):
+                while True:
+                    for part in split_changes(await self._next_changes(watch), MIB):
                         await self._ensure_authorized()
                         yield _watch_reply(part)
         except ShardKVError as error:
@@ -452,7 +452,7 @@ class TypedService:
     async def _next_changes(self, watch: Watch) -> Sequence[Change]:
         """Wait for changes, which may take days, or until the caller loses its permission."""
         async with nullcontext() if self._principal is None else self._principal.while_authorized():
-            return await watch.some(CHANGES_PER_REPLY)
+            return await watch.next_batch(CHANGES_PER_REPLY)
 
     @_translate_errors
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply:

@@ -16,6 +16,7 @@ from tests.scorecard import (
     replica_reads,
     scripts,
     sharding,
+    streams,
     transactions,
 )
 from tests.scorecard.trials import Row, chaos, scripted
@@ -62,6 +63,7 @@ def rows() -> list[Row]:
     every = (
         *_consensus(),
         *sharding.rows(),
+        *streams.rows(),
         *authenticated_cluster.rows(),
         *raft_host.rows(),
         *replica_reads.rows(),

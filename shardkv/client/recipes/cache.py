@@ -250,19 +250,20 @@ class Cache:
 
     async def _apply_changes(self, watch: Watch) -> None:
         try:
-            while changes := await watch.some(CHANGES_PER_FETCH):
-                for key, _, version in changes:
+            while True:
+                for key, _, version in await watch.next_batch(CHANGES_PER_FETCH):
                     entry = self._entries.get(key)
                     if entry is not None and entry.row.version != version:
                         self._evict(key)
         except ShardKVError as error:
-            log.warning(
-                "cleared the cache of prefix '%s' because its watch failed: %s",
-                shown(self._prefix),
-                error,
-            )
-        else:
-            self._is_closed = True
+            if watch.failure is None:  # The cache or its store was closed.
+                self._is_closed = True
+            else:
+                log.warning(
+                    "cleared the cache of prefix '%s' because its watch failed: %s",
+                    shown(self._prefix),
+                    error,
+                )
         finally:
             self._is_watching = False
             for name in list(self._entries):

@@ -340,9 +340,9 @@ class Lock:
             async with asyncio.timeout_at(None if until == inf else until):
                 watching = self._clerk.watch(key=claim.key, existing=True, timeout=QUERY_SECONDS)
                 async with watching as watch:
-                    changes = await watch.some(1, until_listed=True)
+                    changes = await watch.initial_batch(1)
                     while changes and changes[0].version == claim.version:
-                        changes = await watch.some(1)
+                        changes = await watch.next_batch(1)
                 return True
         except TimeoutError:
             return False

@@ -1,7 +1,8 @@
-"""Every way to close an asyncio store releases its directory."""
+"""Closing a store: every way releases its directory, and no stream passes for complete."""
 
 import asyncio
 import inspect
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -65,3 +66,63 @@ def test_only_the_store_has_both_forms_of_close():
         if inspect.isclass(found) and all(hasattr(found, method) for method in CLOSERS)
     ]
     assert both == ["Store"]
+
+
+# Streams of a store that closes
+
+KEYS = 600
+"""More than one batch of a blocking iterator."""
+
+
+@pytest.fixture
+def filled():
+    with shardkv.open(":memory:", shards=2) as kv:
+        kv.put_many({f"key/{number}": "value" for number in range(KEYS)})
+        yield kv
+
+
+def in_another_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function).result()
+
+
+def test_listing_raises_if_another_thread_closes_the_store(filled):
+    rows = filled.list("key/")
+    next(rows)
+    in_another_thread(filled.close)
+
+    with pytest.raises(shardkv.Closed):
+        list(rows)
+
+
+@pytest.mark.parametrize("closed", ["watch", "store"])
+def test_watch_loop_ends_if_another_thread_closes_it_during_the_listing(filled, closed):
+    watch = filled.watch("key/", existing=True)
+    next(watch)
+    in_another_thread(watch.close if closed == "watch" else filled.close)
+
+    assert len(list(watch)) < KEYS - 1
+    with pytest.raises(shardkv.Closed):
+        watch.next(0)
+
+
+@pytest.mark.parametrize("closed", ["watch", "store"])
+def test_closing_ends_a_waiting_loop_but_fails_the_initial_listing(closed):
+    async def main():
+        async with shardkv.aio.open(":memory:", shards=1) as kv:
+            await kv.put_many({"a": "1", "b": "2"})
+            watch = await kv.watch(existing=True)
+            assert len(await watch.some(1, until_listed=True)) == 1
+            idle = watch if closed == "watch" else kv
+            waiting = asyncio.ensure_future(anext(quiet := await kv.watch("quiet/"), "ended"))
+            await asyncio.sleep(0)
+            await idle.aclose()
+            await quiet.aclose()
+
+            assert await waiting == "ended"
+            assert await watch.some(1) == ()
+            for call in (watch.initial_batch, watch.next_batch):
+                with pytest.raises(shardkv.Closed):
+                    await call(1)
+
+    asyncio.run(main())
