@@ -35,7 +35,7 @@ from httptools import (
 )
 
 from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, enable_keepalive, socket_of, unacked_data
-from labrpc.grpc.tls_port import TlsPort, has_certificate
+from labrpc.grpc.tls_port import SILENT_SECONDS, TlsPort, has_certificate
 from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
@@ -127,6 +127,7 @@ class HttpConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._parser = self._new_parser()
         self.idle_since: float | None = None
+        self._opened_at = self._loop.time()
         self._is_spare = False  # A spare connection exceeds the limit and may send only one probe.
 
         # The request that is being parsed.
@@ -598,6 +599,11 @@ class HttpConnection(asyncio.Protocol):
         """Return whether to wait for the client to finish sending before closing the socket."""
         return self._in_message and not self._is_spare
 
+    def is_silent(self, now: float) -> bool:
+        """Return whether the client has begun no request, although it has had time to."""
+        has_begun = self._in_message or bool(self._method)
+        return not has_begun and now - self._opened_at >= SILENT_SECONDS
+
     def check_timeouts(self, now: float) -> None:
         """Close the connection if it has been idle for too long, or its client is not reading.
 
@@ -734,8 +740,16 @@ class _ServerState:
 
         If unauthenticated connections exceed their share, close the oldest of them. Otherwise close
         the connection that has been idle the longest, provided that it has been idle for at least
-        `EVICTABLE_AFTER_SECONDS`.
+        `EVICTABLE_AFTER_SECONDS`. If even the spare connections are taken, a connection that has
+        never sent anything goes first, so that such connections cannot lock out health probes.
         """
+        if len(self.connections) > self.connections_max + SPARE_CONNECTIONS:
+            now = self._loop.time()
+            silent = next((each for each in self.connections if each.is_silent(now)), None)
+            if silent is not None:
+                del self.connections[silent]
+                silent.close()
+                return
         if (
             len(self.unauthenticated) > self.connections_max // UNAUTHENTICATED_SHARE_DIVISOR
             and self.is_protected()

@@ -167,3 +167,35 @@ def test_longest_idle_connection_is_evicted_at_the_limit(
         await server.close()
 
     run_steadily(main())
+
+
+def test_silent_connections_do_not_lock_out_health_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 1)
+    monkeypatch.setattr(server, "SILENT_SECONDS", 0.0)
+
+    async def main() -> None:
+        server = HttpServer(app, time.time)
+        await server.start("127.0.0.1", 0)
+        opened = []
+
+        async def connect(sent: bytes) -> asyncio.StreamReader:
+            opened.append(await asyncio.open_connection("127.0.0.1", port_of(server)))
+            opened[-1][1].write(sent)
+            return opened[-1][0]
+
+        async with asyncio.timeout(SECONDS):
+            used = await connect(b"GET /whole HTTP/1.1\r\n" + H + b"\r\n")
+            await used.readuntil(b"a:7402.")
+            silent = [await connect(b"") for _ in range(2)]
+
+            probe = await connect(b"GET /readyz HTTP/1.1\r\n" + H + b"\r\n")
+
+            assert (await probe.readline()).startswith(b"HTTP/1.1 200 ")
+            assert await silent[0].read() == b""
+            assert not used.at_eof() and not silent[1].at_eof()
+        for _, writer in opened:
+            writer.close()
+        await server.close()
+
+    run_steadily(main())
