@@ -32,6 +32,8 @@ TRANSACTION_OPERATIONS_MAX: Final = 512
 """Maximum number of checks and writes in one command of a transaction."""
 TRANSACTION_BYTES_MAX: Final = 960 * KIB
 """Maximum total size of the keys and values in one command of a transaction."""
+FENCED_KEY_BYTES_MAX: Final = VALUE_BYTES_MAX + KEY_BYTES_MAX
+"""Maximum size of a fenced transaction's operations on one key, so that any `put` can be fenced."""
 LARGE_TRANSACTION_OPERATIONS_MAX: Final = 32_768
 LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
 """Limits on a transaction that takes several commands (`shardkv/client/txn/large.py`).

@@ -7,20 +7,22 @@ colon.
 """
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from shardkv.client.key_range import KeyRange
 from shardkv.client.range_delete import key_range, prefix_range
-from shardkv.client.recipes.fenced import Fenced
+from shardkv.client.recipes.fenced import Fenced, forward_read
+from shardkv.client.recipes.files import PutHead
 from shardkv.client.siblings import merge
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as VersionCheck
-from shardkv.types import BatchOperation, Delete, Keep, Version
+from shardkv.types import Append, BatchOperation, Delete, Keep, Version
 from shardkv.util.text import quoted, shown, unescaped
 
 if TYPE_CHECKING:
@@ -66,8 +68,7 @@ def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
 class FencedClerk:
     """A clerk whose writes are applied only while a lock is held.
 
-    Any other method is passed to the plain clerk, so every write that a command uses must be
-    defined here.
+    Reads are passed to the plain clerk. A write that is not defined here does not exist.
     """
 
     def __init__(self, clerk: "Clerk", fenced: Fenced) -> None:
@@ -75,7 +76,7 @@ class FencedClerk:
         self._fenced = fenced
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._clerk, name)
+        return forward_read(self._clerk, name)
 
     async def put(
         self,
@@ -193,11 +194,17 @@ class FencedClerk:
 
     async def _rewrite_with_ttl(self, key: bytes, ttl: float | None) -> bool:
         for _ in self._clerk.retry_policy(None).attempts():
-            row = await self._clerk.get_row(key)
-            if row.value is None:
+            value, version = await self._clerk.row_of(key)
+            if value is None:
                 return False
+            # An empty append does not resend the value, but the head of a file rejects appends.
+            write = (
+                PutHead(key, value, version, ttl)
+                if is_head(value)
+                else Append(key, b"", version, ttl)
+            )
             try:
-                await self._fenced.put(key, row.value, ttl=ttl, if_version=row.version)
+                await self._fenced.txn((), [write])
             except VersionMismatch:
                 continue  # Another client wrote the key first.
             return True
@@ -207,6 +214,12 @@ class FencedClerk:
         from shardkv.client.recipes.leases import Lease, lease_seconds
 
         return Lease(cast("Clerk", self), lease_seconds(ttl))
+
+    async def renew_ttls(
+        self, keys: Mapping[bytes, Version], timeout: float | None
+    ) -> Sequence[bytes]:
+        """Renew a lease's keys without a fence. Only the versions that the lease wrote match."""
+        return await self._clerk.renew_ttls(keys, timeout)
 
     @property
     def files(self) -> "Files":

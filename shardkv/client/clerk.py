@@ -1689,9 +1689,10 @@ class Clerk:
         """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
         conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
-        check_transaction([Part(ShardId(0), conditions, changes)])
-        client = self._ttl_client(needs_fine_grained_ttl(changes))
         pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
+        if pending.is_large:
+            return await self._transaction_client(KV_6).transact(pending, timeout)
+        client = self._ttl_client(needs_fine_grained_ttl(changes))
         return await client.engine.transact(pending, timeout)
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":

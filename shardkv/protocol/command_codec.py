@@ -5,11 +5,10 @@ checked on decoding, first by the server that admits the command and again by ea
 applies it. Keys and rows in a command are bytes, and are preserved exactly.
 
 This module implements format 1. Format 2 is in `transaction_codec.py`, formats 3 and 4 are in
-`two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, format 6 is in
-`range_delete_codec.py` and `two_phase_codec.py`, and format 7 is in `range_delete_codec.py`. A
-group accepts a format only after all nodes support it. A command of a newer format or kind raises
-`StopReplica`, because a replica that guessed its meaning or skipped it would diverge from the
-others.
+`two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, and formats 6 and 7 are
+in `range_delete_codec.py` and `two_phase_codec.py`. A group accepts a format only after all nodes
+support it. A command of a newer format or kind raises `StopReplica`, because a replica that guessed
+its meaning or skipped it would diverge from the others.
 
 Results (`types.Answer`) are also encoded, because sessions and idempotency records store them.
 `decode_answer` decodes them.
@@ -32,9 +31,11 @@ from shardkv.limits import (
     CHUNK_BYTES_MAX,
     EXPIRE_SESSIONS_MAX,
     FACTS_MAX,
+    FENCED_KEY_BYTES_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
     KEY_BYTES_MIN,
+    KIB,
     SLOTS,
     VALUE_BYTES_MAX,
 )
@@ -98,6 +99,7 @@ NEWEST_FORMAT: Final = range_delete_codec.DEFERRING_FORMAT
 """The newest command format that this version can read, and so its highest feature level."""
 _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a kind and a key
 _ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
+_PIECE_ROW_BYTES_MAX: Final = FENCED_KEY_BYTES_MAX + 32 * KIB  # a prepared piece of format 7
 
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 
@@ -296,10 +298,13 @@ def _decode_chunk(fields: list[Any]) -> Chunk:
     counter, _ = decode_cursor(cursor), decode_cursor(next_cursor)
     if next_cursor <= cursor:
         raise BadCommand("the next cursor of a chunk must be greater than its cursor")
+    limit = _ROW_BYTES_MAX if fields[0] < two_phase_codec.OVERSIZE_FORMAT else _PIECE_ROW_BYTES_MAX
     if counter is None:
-        rows = _decode_chunk_rows(pairs, cursor, min(next_cursor, COPY_END), allow_absent=False)
+        rows = _decode_chunk_rows(
+            pairs, cursor, min(next_cursor, COPY_END), limit, allow_absent=False
+        )
     else:  # a change can name any key, including a deleted one
-        rows = _decode_chunk_rows(pairs, b"", COPY_END, allow_absent=True)
+        rows = _decode_chunk_rows(pairs, b"", COPY_END, limit, allow_absent=True)
     return Chunk(
         shard_id(shard),
         config_number(number),
@@ -312,7 +317,7 @@ def _decode_chunk(fields: list[Any]) -> Chunk:
 
 
 def _decode_chunk_rows(
-    pairs: Any, lo: bytes, hi: bytes, *, allow_absent: bool
+    pairs: Any, lo: bytes, hi: bytes, row_bytes_max: int, *, allow_absent: bool
 ) -> tuple[tuple[bytes, bytes | None], ...]:
     """Validate the rows of a chunk, whose keys must ascend within `[lo, hi)`.
 
@@ -330,7 +335,7 @@ def _decode_chunk_rows(
     if len(values) < len(pairs) and not allow_absent:
         raise BadCommand("only a chunk of change rows may contain a deleted row")
     size = _column_bytes("row key", keys, _ROW_KEY_BYTES_MAX)
-    size += _column_bytes("row value", values, _ROW_BYTES_MAX)
+    size += _column_bytes("row value", values, row_bytes_max)
     if not (keys[0] and lo <= keys[0] and keys[-1] < hi and all(map(lt, keys, keys[1:]))):
         raise BadCommand("the keys of a chunk must ascend from its cursor to the next cursor")
     if size > CHUNK_BYTES_MAX and len(pairs) > 1:

@@ -375,7 +375,7 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
         if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
         needed = oldest_format(command) if isinstance(command, Commit | Prepare | RenewTtls) else 0
-        if needed == LARGE_FORMAT and method != KV_6:
+        if needed >= LARGE_FORMAT and method != KV_6:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
         if needed > TTL_FORMAT and method == KV_3:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")

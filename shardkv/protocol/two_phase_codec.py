@@ -17,6 +17,10 @@ Format 6 adds large transactions, whose pieces each obey the limits of any other
     [6, 30, ...]                               Prepare of one piece, with the fields of format 3
     [6, 31, home, session, seq, floor, [], [shard with pieces, ...], nil]                Commit
 
+Format 7 adds a piece of more than 960 KiB, which a fenced write of a full-size value needs:
+
+    [7, 30, ...]                               Prepare of such a piece, with the same fields
+
 Checks, writes and parts are encoded as in format 2 (`transaction_codec.py`). The last field of a
 write is the key's TTL in milliseconds, or nil.
 """
@@ -25,7 +29,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shardkv.errors import BadCommand
-from shardkv.limits import OUTCOMES_MAX, SHARDS_MAX, SLOTS
+from shardkv.limits import (
+    FENCED_KEY_BYTES_MAX,
+    OUTCOMES_MAX,
+    SHARDS_MAX,
+    SLOTS,
+    TRANSACTION_BYTES_MAX,
+)
 from shardkv.protocol.commands import (
     Command,
     Commit,
@@ -62,6 +72,7 @@ from shardkv.protocol.transaction_codec import (
 )
 
 FORMAT: Final = 3
+OVERSIZE_FORMAT: Final = 7
 PREPARE: Final = 30
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
@@ -69,7 +80,9 @@ _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
     if command.is_piece:
-        return LARGE_FORMAT
+        part = Part(command.shard, command.checks, command.writes)
+        length = check_transaction((part,), length_max=FENCED_KEY_BYTES_MAX)
+        return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
     return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
 
 
@@ -86,10 +99,12 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
     shard, session, seq, floor, txn, checks, writes = command_fields(fields, "Prepare", 7)
     home, home_session, home_seq, home_floor = expect_fields(txn, "transaction", 4)
     plain = decode_simple_parts([[shard, checks, writes]])
-    is_piece = fields[0] == LARGE_FORMAT
+    is_oversize = fields[0] == OVERSIZE_FORMAT
+    is_piece = is_oversize or fields[0] == LARGE_FORMAT
     if (
         plain is not None
         and fields[0] != FINE_TTL_FORMAT
+        and not is_oversize
         and has_valid_sequence(session, seq, floor)
         and has_valid_sequence(home_session, home_seq, home_floor)
         and type(home) is int
@@ -99,7 +114,10 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
         id_ = _new(TransactionId, (home, home_session, home_seq))
         return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:], is_piece))
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
-    check_transaction((part,))
+    length_max = FENCED_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
+    length = check_transaction((part,), length_max=length_max)
+    if is_oversize and length <= TRANSACTION_BYTES_MAX:
+        raise BadCommand(f"a Prepare of {length} bytes must not be encoded in format {fields[0]}")
     oldest = FINE_TTL_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT
     if fields[0] != oldest and not is_piece:
         raise BadCommand(f"a Prepare with these TTLs must not be encoded in format {fields[0]}")
@@ -165,5 +183,6 @@ DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (FORMAT, PREPARE): _decode_prepare,
     (FINE_TTL_FORMAT, PREPARE): _decode_prepare,
     (LARGE_FORMAT, PREPARE): _decode_prepare,
+    (OVERSIZE_FORMAT, PREPARE): _decode_prepare,
     (LARGE_FORMAT, COMMIT): _decode_large_commit,
 }

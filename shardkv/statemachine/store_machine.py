@@ -952,7 +952,8 @@ class StoreMachine(OwnedShards):
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         """Check and lock the keys and store the pending writes, or reject the part permanently."""
-        if self.level < (LARGE_FORMAT if command.is_piece else two_phase_codec.FORMAT):
+        needed = oldest_format(command) if command.is_piece else two_phase_codec.FORMAT
+        if self.level < needed:
             return Answer(Code.TOO_EARLY, (self.level,))
         id_ = command.id
         if id_.home >= self.nshards or id_.seq >= command.home_floor + self._window:

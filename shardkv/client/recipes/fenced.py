@@ -7,7 +7,7 @@ therefore cannot change anything.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from shardkv.client.recipes.files import Files, PutHead
 from shardkv.client.txn.optimistic import Transaction, transact
@@ -21,6 +21,23 @@ if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
 
 T = TypeVar("T")
+READS: Final = frozenset(
+    {
+        *("get", "get_row", "get_many", "get_ttl", "get_with_ttl", "remaining", "snapshot"),
+        *("row_of", "near_row_of", "copies", "with_copies", "holder", "is_internal", "watch"),
+        *("list", "list_page", "list_for_export", "list_stored", "count", "count_deletable"),
+        *("usage", "hot", "config", "shard_of", "shards_of", "session"),
+        *("retry_policy", "turns", "rng", "clock"),
+    }
+)
+"""The members of `Clerk` that write nothing. A fenced proxy forwards only these."""
+
+
+def forward_read(clerk: object, name: str) -> Any:
+    """Return a member of a clerk for a fenced proxy, so that no write is unfenced by default."""
+    if name not in READS:
+        raise AttributeError(f"{name} is not a listed read, and has no fenced version")
+    return getattr(clerk, name)
 
 
 class Fenced:
@@ -154,7 +171,7 @@ class Fenced:
 
 
 class _FencedClerk:
-    """A client proxy that fences writes with a lock and delegates everything else.
+    """A client proxy that fences writes with a lock and forwards reads.
 
     File chunks are invisible, so they are written without fencing. The step that publishes a file
     (w4 in `shardkv/client/recipes/files.py`) is fenced, as are inline files and deletes. A paused
@@ -166,9 +183,10 @@ class _FencedClerk:
         self._clerk = clerk
         self.txn = held.txn
         self.delete = held.delete
+        self.put, self.set_ttls = clerk.put, clerk.set_ttls  # For chunks and records.
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._clerk, name)
+        return forward_read(self._clerk, name)
 
     async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: Token | None, timeout: float | None

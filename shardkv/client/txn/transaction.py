@@ -330,7 +330,8 @@ class AnchoredPending(TransactionPending):
     """A transaction whose home shard is that of the key `anchor`.
 
     Keys that are only checked in the home shard are never locked. A contended key, such as a lock's
-    claim, can therefore be read, renewed and deleted even if the other groups fail.
+    claim, can therefore be read, renewed and deleted even if the other groups fail. The exception
+    is a large transaction, which locks all of its keys until it commits or is aborted.
     """
 
     __slots__ = ("anchor",)
@@ -342,7 +343,7 @@ class AnchoredPending(TransactionPending):
         writes: tuple[Write, ...],
         anchor: bytes,
     ) -> None:
-        super().__init__(future, checks, writes)
+        super().__init__(future, checks, writes, _check_large(checks, writes))
         self.anchor = anchor
 
     def locate_shard(self, routing: Routing) -> ShardId:
@@ -459,6 +460,10 @@ def build_transaction(
     future: "asyncio.Future[Any]", checks: Sequence[Check], writes: Sequence[Write]
 ) -> TransactionPending:
     """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""
+    return TransactionPending(future, tuple(checks), tuple(writes), _check_large(checks, writes))
+
+
+def _check_large(checks: Sequence[Check], writes: Sequence[Write]) -> int:
+    """Validate a transaction that may take several commands, and return its size in bytes."""
     parts = [Part(ShardId(0), tuple(checks), tuple(writes))]
-    length = check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)
-    return TransactionPending(future, tuple(checks), tuple(writes), length)
+    return check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)

@@ -25,10 +25,16 @@ from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
-from shardkv.client.txn.transaction import ControlPending, TransactionPending, translate_rejection
+from shardkv.client.txn.transaction import (
+    AnchoredPending,
+    ControlPending,
+    TransactionPending,
+    translate_rejection,
+)
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
 from shardkv.protocol.commands import Settle
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import Done
@@ -94,7 +100,10 @@ class Transactions(Operations):
         pending.shard = pending.locate_shard(await self.routing(seconds))
         if self._closed:
             raise Unavailable("the client was closed: nothing was done")
-        pieces = [piece for share in pending.parts for piece in split_into_pieces(share)]
+        limit = (
+            FENCED_KEY_BYTES_MAX if isinstance(pending, AnchoredPending) else TRANSACTION_BYTES_MAX
+        )
+        pieces = [piece for share in pending.parts for piece in split_into_pieces(share, limit)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
             LargeCoordinator(pieces, pending.writes, **more)
