@@ -8,6 +8,7 @@ import pytest
 
 import shardkv
 from labrpc.grpc import kv_pb2 as pb
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.terminal import Terminal
 from tests.support.versions import RELEASE_0_3, version_of
@@ -69,7 +70,9 @@ def test_nodes_of_0_3_cause_a_clear_error_until_they_are_upgraded(tmp_path: Path
             for name in cluster.nodes:
                 cluster.kill(name)
                 cluster.restart(name)
-            wait_for(lambda: "feature level 6" in cluster.logs(), "the level rises", 60)
+            wait_for(
+                lambda: f"feature level {NEWEST_FORMAT}" in cluster.logs(), "the level rises", 60
+            )
             assert kv.delete_prefix("a/") == 2
 
 

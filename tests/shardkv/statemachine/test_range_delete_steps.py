@@ -15,7 +15,14 @@ from shardkv.protocol.commands import (
     TrackKeys,
     TransactionId,
 )
-from shardkv.protocol.range_delete_codec import FORMAT, StepResult, decode_step
+from shardkv.protocol.range_delete_codec import (
+    DEFERRING_FORMAT,
+    FORMAT,
+    StepResult,
+    decode_step,
+    is_deferred_step,
+)
+from shardkv.protocol.redis_segments import NODE, TREE_HEAD
 from shardkv.types import ABSENT, LOCKED, Code, SessionId
 from tests.support.stores import S0, Group, delete, put, served
 
@@ -108,3 +115,27 @@ def test_a_group_below_level_6_rejects_a_step() -> None:
 
     assert group.apply(step(session, 1)).code is Code.TOO_EARLY
     assert left(group) == [*KEYS]
+
+
+def test_a_logged_step_replays_by_the_rules_of_its_level() -> None:
+    segment, value = b"{k}/list/0123456789abcdef/1", NODE + b"\x90"
+    for level, deleted in ((FORMAT, 1), (DEFERRING_FORMAT, 0)):
+        group, session = filled(level)
+        group.entry(put(group.open(), 1, segment, value))
+
+        assert result(group, DeleteRange(S0, session, 1, 1, b"{", b"", None, 9)) == (deleted, None)
+        assert (group.get(segment) == ABSENT) is bool(deleted)
+
+
+def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -> None:
+    group, session = filled()
+    group.entry(put(group.open(), 1, b"k4", TREE_HEAD))
+    command = step(session, 1)._replace(defers=True)
+    assert group.apply(command).code is Code.TOO_EARLY
+    group.apply(Raise(DEFERRING_FORMAT))
+
+    for _ in range(2):
+        facts = group.apply(command).facts
+        assert (decode_step(facts), is_deferred_step(facts)) == ((2, b"k4"), True)
+        group.restart()
+    assert group.get(b"k4") != ABSENT

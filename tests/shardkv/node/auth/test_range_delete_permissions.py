@@ -8,6 +8,7 @@ import pytest
 from shardkv.client import range_delete
 from shardkv.errors import NotAllowed
 from tests.support.http import World, with_world
+from tests.support.internal_rows import ID, collection, stored
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.users import READER, TABLE, WRITER, bearer
 
@@ -57,3 +58,22 @@ def test_an_http_delete_stops_when_its_user_is_removed(
             assert 0 < answer.json()["deleted"] == 20 - await judged.ops.count() < 20
 
     with_world(tmp_path, story, table=TABLE)
+
+
+def test_a_restricted_user_deletes_only_its_own_collections(tmp_path: Path) -> None:
+    own = collection(b"web/cart", b"{web/cart}/list/" + ID)
+    other = collection(b"cart", b"{cart}/list/" + ID)
+
+    async def scenario(world: World) -> None:
+        cluster = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
+        writer = cluster.clerk(WRITER)
+        async with cluster.closing:
+            await cluster.ops.put_many({each.key: each.value for each in (*own, *other)})
+            await writer.put("web/forged", other[-1].value)
+
+            assert [row.key async for row in writer.list("{web/cart}")] == []
+            assert await writer.count("{web/cart}") == 0
+            assert await writer.delete_prefix("web/") == 2
+            assert await stored(cluster.ops) == {each.key for each in other}
+
+    with_world(tmp_path, scenario, table=TABLE)

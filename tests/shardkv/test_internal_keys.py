@@ -1,0 +1,535 @@
+"""Runs every bulk operation on every internal key form, with every kind of selection."""
+
+import asyncio
+import base64
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import urlencode
+
+import pytest
+
+from labrpc.grpc import kv_pb2 as pb
+from labrpc.sim.chance import Chance
+from shardctrler.types import ShardId
+from shardkv.cli.export_command import NAME, ExportWriter, write_rows
+from shardkv.cli.fenced_by_env import fenced_clerk, lock_variable_value
+from shardkv.client.engine.range_step import StepPending
+from shardkv.client.import_export import export_file, import_file
+from shardkv.client.range_delete import RangeDeleteEngine, selected_range
+from shardkv.errors import LockLost, Unavailable
+from shardkv.interchange.omissions import OMISSIONS
+from shardkv.interchange.rows import ImportOptions
+from shardkv.interchange.writers import WRITERS
+from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.protocol import internal_keys as table
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.internal_keys import FORMS, form_of
+from shardkv.protocol.ranges import COUNT_USER_KEYS, OTHERS_MAX
+from shardkv.redis import segment_gc
+from shardkv.types import Put
+from simulator.cluster import SimCluster
+from tests.support.http import SimFront
+from tests.support.internal_rows import (
+    ALL_KEYS,
+    COLLECTIONS,
+    EXAMPLES,
+    ID,
+    Selected,
+    collection,
+    restore,
+    selections,
+    selections_for,
+    stored,
+)
+from tests.support.older_nodes import run_as_older
+from tests.support.one_node import in_virtual_time
+from tests.support.redis_cluster import World, played
+from tests.support.redis_large import fill, tiny  # noqa: F401
+
+USER_KEYS = sorted(each.key for each in EXAMPLES if not each.is_internal)
+HEAD_ROWS = {each.key: each for each in EXAMPLES}
+each_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.name)
+
+
+@pytest.fixture(autouse=True)
+def no_threads(monkeypatch):
+    async def on_the_loop(function, *args):
+        return function(*args)
+
+    monkeypatch.setattr(asyncio, "to_thread", on_the_loop)
+
+
+@asynccontextmanager
+async def filled(level=NEWEST_FORMAT, *, is_empty=False) -> AsyncIterator[SimpleNamespace]:
+    """Start a cluster with the examples. Below the newest level, a node acts like 0.5.0."""
+    nodes = 1 if level == NEWEST_FORMAT else 2
+    cluster = SimCluster(Chance("internal keys"), nodes=nodes, replicas=1, groups=2, nshards=2)
+    await cluster.start()
+    node, upgrade = cluster.nodes["n1"], None
+    if level < NEWEST_FORMAT:
+        upgrades = [run_as_older(each, level) for each in cluster.nodes.values()]
+        for each in cluster.nodes.values():
+            del each.transport._handlers[COUNT_USER_KEYS]
+
+        def upgrade():
+            for each in upgrades:
+                each()
+
+    kv, controller = await cluster.join_all()
+    if not is_empty:
+        await restore(kv)
+        assert {s.machine.level for gid in cluster.gids for s in cluster.servers(gid)} == {level}
+    try:
+        yield SimpleNamespace(kv=kv, cluster=cluster, node=node, upgrade=upgrade)
+    finally:
+        await kv.close()
+        await controller.close()
+
+
+def key_range(keys: Selected):
+    return selected_range(*keys, all_keys=True, flag="")
+
+
+class Python:
+    level = NEWEST_FORMAT
+
+    def __init__(self, world, directory):
+        self.kv = world.kv
+
+    async def list(self, keys, **more):
+        rows = self.kv.list(keys.prefix or b"", start=keys.start, end=keys.end, **more)
+        return [row.key async for row in rows]
+
+    async def count(self, keys):
+        return await self.kv.count(keys.prefix or b"", start=keys.start, end=keys.end)
+
+    async def dry_run(self, keys):
+        return await key_range(keys).count_in(self.kv, None)
+
+    async def delete(self, keys):
+        return await key_range(keys).delete_in(self.kv, lambda total: None, None)
+
+    async def close(self):
+        pass
+
+
+class DuringUpgrade(Python):
+    level = 6
+
+
+class Fenced(Python):
+    async def delete(self, keys):
+        claim = b"{job}/lock/" + ID * 2
+        fenced = fenced_clerk(
+            self.kv, lock_variable_value(claim, (await self.kv.get_row(claim)).version)
+        )
+        return await key_range(keys).delete_in(fenced, lambda total: None, None)
+
+
+class Http(Python):
+    """These are also the routes of the web UI's key browser."""
+
+    def __init__(self, world, directory):
+        self.front = SimFront(world.node, directory)
+
+    async def ask(self, method, path, keys, **more):
+        query = {name: value for name, value in keys._asdict().items() if value is not None}
+        response = await self.front.http.ask(method, f"{path}?{urlencode(query | more)}")
+        assert response.status == 200, response
+        return response.json()
+
+    async def list(self, keys):
+        rows = (await self.ask("GET", "/kv", keys))["keys"]
+        return [
+            row["key"].encode() if "key" in row else base64.b64decode(row["key_base64"])
+            for row in rows
+        ]
+
+    async def count(self, keys):
+        return (await self.ask("GET", "/count", keys))["count"]
+
+    async def dry_run(self, keys):
+        reply = await self.ask("DELETE", "/kv", keys, all_keys="true", dry_run="true")
+        return reply["would_delete"]
+
+    async def delete(self, keys):
+        return (await self.ask("DELETE", "/kv", keys, all_keys="true"))["deleted"]
+
+    async def close(self):
+        await self.front.close()
+
+
+class Grpc(Http):
+    async def service(self, method):
+        typed = TypedAuthenticator(lambda: self.front.clerk, self.front.facts, self.front.logins)
+        return await typed.authorize(
+            method, SimpleNamespace(authorization=(), address="127.0.0.1", names=())
+        )
+
+    async def list(self, keys):
+        request = pb.ListRangeRequest(**keys._asdict())
+        reply = await (await self.service("ListRange")).list_range(request, 10.0)
+        return [row.key for row in reply.rows]
+
+    async def count(self, keys):
+        request = pb.CountRequest(**keys._asdict())
+        return (await (await self.service("Count")).count(request, 10.0)).count
+
+    async def dry_run(self, keys):
+        return await self.delete(keys, dry_run=True)
+
+    async def delete(self, keys, **more):
+        request = pb.DeleteRangeRequest(**keys._asdict(), all_keys=True, **more)
+        replies = (await self.service("DeleteRange")).delete_range(request)
+        return [reply async for reply in replies][-1].deleted
+
+
+# The table
+
+
+@each_form
+def test_every_form_has_examples_and_a_way_to_report_its_rows(form):
+    examples = [each for each in EXAMPLES if each.form is form]
+
+    assert examples, "add an example of this form to tests/support/internal_rows.py"
+    assert (form in OMISSIONS) is any(each.is_internal for each in examples)
+    assert form.level <= NEWEST_FORMAT
+
+
+def test_every_example_has_its_form():
+    assert [form_of(each.key) for each in EXAMPLES] == [each.form for each in EXAMPLES]
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\0", b"\0\xff", b"{", b"{cart}", b"{cart}/", b"{job}/l"])
+def test_a_short_prefix_names_no_namespace(prefix):
+    assert not table.names_a_namespace(prefix)
+
+
+@pytest.mark.usefixtures("tiny")
+def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
+    monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)
+
+    async def scenario(world: World) -> None:
+        kv, client = world.kv, world.client()
+        await fill(client, "hash", "hash")
+        await world.client().ask("SUBSCRIBE news")
+        await world.client().ask("PSUBSCRIBE n*")
+        await client.ask("PUBLISH news text")
+        async with kv.files.open("file", "wb") as file:
+            await file.write(bytes(20_000))
+        async with kv.lock("job"):
+            await asyncio.sleep(2)
+
+            assert [row.key async for row in kv.list()] == [b"file", b"hash"]
+            forms = {form_of(key) for key in await stored(kv)}
+            assert forms == {None, *OMISSIONS}
+
+    played(scenario, gateways=1)
+
+
+# Listings, counts and deletes
+
+
+def _tier(interface, form):
+    if interface is not Python:
+        return [pytest.mark.slow if interface is DuringUpgrade else pytest.mark.release]
+    return [pytest.mark.slow] * (form is table.HOME)  # The segments' selections include most.
+
+
+@pytest.mark.parametrize(
+    ("interface", "form"),
+    [
+        pytest.param(each, form, marks=_tier(each, form), id=f"{each.__name__}-{form.name}")
+        for each in (Python, Fenced, DuringUpgrade, Http, Grpc)
+        for form in FORMS
+    ],
+)
+@in_virtual_time
+async def test_bulk_operations_select_only_the_keys_that_users_named(interface, form, tmp_path):
+    await check(interface, selections_for(form), tmp_path)
+
+
+@pytest.mark.parametrize("interface", [Fenced, DuringUpgrade, Http, Grpc])
+@in_virtual_time
+async def test_every_interface_spares_rows_that_sort_into_a_range(interface, tmp_path):
+    await check(interface, [*selections([]), Selected(b"{"), Selected(b"cart")], tmp_path)
+
+
+async def check(interface, chosen, directory):
+    async with filled(interface.level) as world:
+        api = interface(world, directory)
+        for keys in chosen:
+            assert await api.list(keys) == keys.listed(), keys
+            assert await api.count(keys) == len(keys.listed()), keys
+            assert await api.dry_run(keys) == len(keys.deleted()), keys
+            assert await api.delete(keys) == len(keys.deleted()), keys
+            assert await stored(world.kv) == keys.remaining(), keys
+            await restore(world.kv, keys.remaining())
+        await api.close()
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\0", b"{", b"{cart}"])
+@pytest.mark.parametrize("delimiter", [None, b"/"])
+@pytest.mark.parametrize("reverse", [False, True])
+@in_virtual_time
+async def test_pages_and_levels_have_no_internal_entries(prefix, delimiter, reverse):
+    def entry(key):
+        at = key.find(delimiter, len(prefix)) if delimiter else -1
+        return key if at < 0 else key[: at + 1]
+
+    expected = sorted({entry(key) for key in Selected(prefix).listed()}, reverse=reverse)
+    async with filled() as world:
+        for limit, values in ((1, False), (3, True), (1000, False)):
+            how = {"delimiter": delimiter, "reverse": reverse, "limit": limit, "values": values}
+            pages = [await world.kv.list_page(prefix, **how)]
+            while pages[-1].token:
+                assert len(pages[-1].rows) == limit
+                pages.append(await world.kv.list_page(prefix, token=pages[-1].token, **how))
+            assert [row.key for page in pages for row in page.rows] == expected
+
+
+@in_virtual_time
+async def test_more_lookalikes_than_fit_in_a_response_are_counted_and_listed():
+    keys = [b"{mine}/list/%b/%03d" % (ID, number) for number in range(2 * OTHERS_MAX + 1)]
+    async with filled(is_empty=True) as world:
+        await world.kv.put_many(dict.fromkeys(keys, "v"))
+
+        assert await world.kv.count() == len(keys)
+        assert [row.key async for row in world.kv.list()] == keys
+
+
+@in_virtual_time
+async def test_a_fenced_delete_removes_nothing_once_the_lock_is_lost():
+    async with filled() as world:
+        fenced = fenced_clerk(world.kv, "7:{gone}/lock/0")
+        with pytest.raises(LockLost):
+            await key_range(Selected(b"")).delete_in(fenced, lambda total: None, None)
+
+        assert await stored(world.kv) == ALL_KEYS
+
+
+# The segments of deleted heads
+
+
+@in_virtual_time
+async def test_segments_of_a_head_that_is_gone_follow_the_next_delete_that_selects_its_key():
+    async with filled() as world:
+        kv = world.kv
+        await kv.delete_many(COLLECTIONS)
+        before = await stored(kv)
+
+        await kv.delete_prefix("{before}")
+        assert await stored(kv) == before, "a writer may be about to commit this head"
+        await kv.delete_prefix("", all_keys=True)
+        assert await stored(kv) == Selected(b"").remaining()
+
+
+@in_virtual_time
+async def test_a_home_that_another_program_overwrote_does_not_release_the_segments():
+    async with filled() as world:
+        await world.kv.put(b"{old}/list/" + ID, "{other}")
+
+        assert await world.kv.delete_prefix("{o") == 0
+        assert await stored(world.kv) == ALL_KEYS
+
+
+@in_virtual_time
+async def test_deleting_a_copy_of_a_head_leaves_the_collection_whole():
+    async with filled() as world:
+        await world.kv.put("cart-copy", HEAD_ROWS[b"cart"].value)
+
+        assert await world.kv.delete_prefix("cart-") == 1
+        assert await stored(world.kv) == ALL_KEYS
+
+
+@pytest.mark.parametrize("change", ["commit", "rename"])
+@in_virtual_time
+async def test_a_collection_that_appears_during_the_cleanup_keeps_its_segments(change):
+    """The delete has seen no head at the key that the home names, and is about to delete."""
+    home, *segments, head = collection(b"{a", b"{{a}/list/" + ID)
+    async with filled(is_empty=True) as world:
+        kv, txn = world.kv, world.kv.txn
+        await kv.put_many({each.key: each.value for each in (home, *segments)})
+        writes = [Put(head.key, head.value)] if change == "commit" else [Put(home.key, b"b")]
+
+        async def lose_the_race(*args, **kwargs):
+            await txn([], writes)
+            return await txn(*args, **kwargs)
+
+        kv.txn = lose_the_race
+        await kv.delete_range("{", "{{b")
+
+        assert await stored(kv) >= {each.key for each in (home, *segments)}
+        assert (await kv.get(writes[0].key)) == writes[0].value
+
+
+@in_virtual_time
+async def test_a_delete_of_all_keys_spares_the_segments_of_an_unfinished_import():
+    home, *segments, _ = collection(b"a", b"{a}/list/" + ID)
+    async with filled(is_empty=True) as world:
+        await world.kv.put_many({home.key: b""} | {each.key: each.value for each in segments})
+
+        assert await world.kv.delete_prefix("", all_keys=True) == 0
+        assert len(await stored(world.kv)) == 3
+
+
+# Older clients
+
+
+async def delete_like_0_5(kv, keys: Selected, timeout=None) -> int:
+    engine, (prefix, first, end) = kv.engine.sibling_engine(RangeDeleteEngine), key_range(keys)
+    deleted = 0
+    try:
+        for shard in map(ShardId, range(2)):
+            start = first
+            while start is not None:
+                future = asyncio.get_running_loop().create_future()
+                step = StepPending(future, shard, prefix, start, end, 256, defers=False)
+                (number, start), is_deferred = await engine.run(step, timeout)
+                assert not is_deferred
+                deleted += number
+    finally:
+        await engine.close()
+    return deleted
+
+
+@each_form
+@pytest.mark.slow
+@in_virtual_time
+async def test_an_older_clients_delete_removes_no_internal_row(form):
+    undecided = b"{mine}/list/" + ID
+    async with filled() as world:
+        for keys in selections_for(form):
+            gone = {key for key in USER_KEYS if keys.contains(key)} - {undecided}
+            assert await delete_like_0_5(world.kv, keys) == len(gone), keys
+            assert await stored(world.kv) == ALL_KEYS - gone, keys
+            await restore(world.kv, ALL_KEYS - gone)
+
+
+@in_virtual_time
+async def test_during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_a_segment():
+    async with filled(level=6) as world:
+        assert await delete_like_0_5(world.kv, Selected(b"zone/8")) == 1
+        with pytest.raises(Unavailable, match="feature level"):
+            await delete_like_0_5(world.kv, Selected(None, b"zone/9"), timeout=2.0)
+        assert await stored(world.kv) >= {each.key for each in EXAMPLES if each.is_internal}
+
+        world.upgrade()
+        assert await delete_like_0_5(world.kv, Selected(b"{cart}"), timeout=60.0) == 2
+
+
+# Watches
+
+
+@pytest.mark.parametrize("existing", [False, True])
+@each_form
+@in_virtual_time
+async def test_a_watch_reports_what_a_listing_shows(form, existing):
+    prefixes = [keys for keys in selections_for(form) if keys.prefix is not None]
+    prefixes = [keys for keys in prefixes if not keys.prefix.startswith(table.HIDDEN)]
+    async with filled(is_empty=not existing) as world:
+        kv = world.kv
+        watches = [await kv.watch(keys.prefix, existing=existing) for keys in prefixes]
+
+        async def reported():
+            await asyncio.sleep(2)
+            for keys, watch in zip(prefixes, watches, strict=True):
+                changes = []
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.1):
+                        while True:
+                            changes += await watch.some(1000)
+                assert sorted(change.key for change in changes) == keys.listed(), keys
+
+        if not existing:  # In the order of their writers: a home never precedes its proof.
+            await kv.txn([], [Put(each.key, each.value, ttl=each.ttl) for each in EXAMPLES])
+        await reported()
+        await kv.delete_many(ALL_KEYS)
+        await reported()
+
+
+@in_virtual_time
+async def test_a_cache_does_not_keep_a_key_that_its_watch_omits():
+    claim = b"{job}/lock/" + ID * 2
+    async with filled(is_empty=True) as world, world.kv.cache("{") as cache:
+        assert await cache.get(claim) is None
+        await world.kv.put(claim, "holder", ttl=60)
+        await asyncio.sleep(1)
+
+        assert await cache.get(claim) == b"holder"
+
+
+# Exports, imports and the Redis gateway
+
+PLACES = count()
+
+
+@each_form
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*skipped")
+@in_virtual_time
+async def test_an_export_and_import_gives_the_users_keys_and_whole_collections(form, tmp_path):
+    async with filled() as source, filled(is_empty=True) as target:
+        for keys in [each for each in selections_for(form) if each.prefix is not None]:
+            users = [key for key in USER_KEYS if keys.contains(key)]
+            heads = [key for key in users if key in COLLECTIONS]
+            for kind in (None, "jsonl") if keys.prefix else (None, "jsonl", "csv"):
+                path = await export(source.kv, keys.prefix, tmp_path / str(next(PLACES)), kind)
+                if path.stat().st_size:
+                    await import_file(target.kv, path, b"", ImportOptions(format=kind))
+
+                expected = [key for key in users if kind is None or key not in heads]
+                assert [row.key async for row in target.kv.list()] == expected, (keys, kind)
+                internal = len(await stored(target.kv)) - len(expected)
+                assert internal == (0 if kind else 3 * len(heads)), (keys, kind)
+                await target.kv.delete_prefix("", all_keys=True)
+
+
+async def export(kv, prefix: bytes, place: Path, kind: str | None) -> Path:
+    if kind is not None:
+        await export_file(kv, place, prefix, kind, keep_ttl=True, overwrite=False)
+        return place
+    with ExportWriter(place, prefix, keep_ttl=True) as writer:
+        await write_rows(kv, kv.list_for_export(prefix), writer, keep_ttl=True)
+    return place / NAME
+
+
+@pytest.mark.filterwarnings("ignore:.*skipped")
+@in_virtual_time
+async def test_an_import_writes_no_internal_row_that_a_file_has_by_itself(tmp_path):
+    writer = WRITERS["jsonl"]()
+    rows = [each for each in EXAMPLES if each.is_internal]
+    lines = [writer.row(each.key, each.value, each.ttl) for each in rows]
+    (tmp_path / "rows.jsonl").write_bytes(b"".join([writer.begin(), *lines, writer.end()]))
+    async with filled(is_empty=True) as world:
+        await import_file(world.kv, tmp_path / "rows.jsonl", b"", ImportOptions())
+
+        assert await stored(world.kv) == set()
+
+
+def test_the_gateway_reads_the_examples_and_flushes_only_users_keys():
+    async def scenario(world: World) -> None:
+        await restore(world.kv)
+        client = world.client()
+        for key in COLLECTIONS:
+            db, name = (1, key[2:]) if key[:1] == b"\0" else (0, key)
+            items = await client.ask(f"SELECT {db}", f"LRANGE {name.decode()} 0 -1")
+            assert items == ["a", "b"], key
+        # Redis clients cannot address these keys, so they do not see them either.
+        reserved = {
+            each.key
+            for each in EXAMPLES
+            if not each.is_internal
+            and (each.form in (table.SEGMENT, table.HOME) or each.key.startswith(b"\0\xff"))
+        }
+        shown = [key for key in USER_KEYS if key not in reserved and key[:1] != b"\0"]
+
+        assert await client.ask("KEYS *") == [key.decode("latin-1") for key in shown]
+        assert await client.ask("DBSIZE") == len(shown)
+        assert await client.ask("FLUSHALL") == "OK"
+        assert await stored(world.kv) == Selected(b"").remaining() | reserved
+
+    played(scenario, gateways=1)
