@@ -12,9 +12,9 @@ from labrpc.grpc import connections
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.accepted_sockets import AcceptedSockets, canonical_peer
 from labrpc.grpc.connections import PortConnections
-from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
+from shardkv.client.discovery import find_cluster
 from tests.labrpc.test_grpc_services import Shelf, Stub, health
 from tests.support.wire import CLUSTER, SOON, client, echo, run, until
 
@@ -44,7 +44,7 @@ class Port:
         )
 
     async def admits_an_operator(self):
-        info = await fetch_cluster_info(self.address, timeout=SOON)
+        info = await find_cluster([self.address], timeout=SOON, retry=False)  # as commands do
         async with client() as operator:
             reply = await operator.call(self.address, "echo", b"a", timeout=SOON)
         return (info.cluster, reply) == (CLUSTER, b"a")
