@@ -10,7 +10,7 @@ import pytest
 
 from labrpc.errors import Refused
 from shardkv import NotAllowed, NotLoggedIn
-from shardkv.access.permissions import CHANNELS, KeyPermissions, unrestricted_prefixes
+from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import HintNodes
@@ -47,6 +47,7 @@ from shardkv.protocol.files import (
     record_key,
 )
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
+from shardkv.protocol.internal_keys import PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import homes_prefix
 from shardkv.redis.data.pubsub_messages import channel_prefix, message_key_prefix
 from shardkv.statemachine.rows import owner_key
@@ -82,11 +83,11 @@ EVERY_SHARD = [key_in(shard, b"web/") for shard in range(SHARDS)]
         (b"{web}/copy/1", False),
         (b"{web/queue}/list/1", True),
         (b"{web}/list/1", False),
-        (CHANNELS + b"web/news}1", True),
-        (CHANNELS + b"billing}1", False),
-        (CHANNELS + b"web}/1", False),
-        (CHANNELS + b"{web/7}news}1", True),
-        (CHANNELS + b"\0}web/}1", False),
+        (PUBSUB_PREFIX + b"web/news}1", True),
+        (PUBSUB_PREFIX + b"billing}1", False),
+        (PUBSUB_PREFIX + b"web}/1", False),
+        (PUBSUB_PREFIX + b"{web/7}news}1", True),
+        (PUBSUB_PREFIX + b"\0}web/}1", False),
         (b"\xff\xff", True),
         (chunk_key("0" * 32, 0), False),
     ],
@@ -97,7 +98,18 @@ def test_derived_keys_are_authorized_as_their_owning_name(key: bytes, is_covered
 
 
 def test_listable_prefix_contains_only_readable_keys() -> None:
-    pieces = (b"{", b"}", b"web", b"/", b"l", b"ock/", b"\0", CHANNELS[1:], b"\xff", HIDDEN[1:])
+    pieces = (
+        b"{",
+        b"}",
+        b"web",
+        b"/",
+        b"l",
+        b"ock/",
+        b"\0",
+        PUBSUB_PREFIX[1:],
+        b"\xff",
+        HIDDEN[1:],
+    )
     keys = [b"".join(some) for count in range(4) for some in product(pieces, repeat=count)]
     endings = [b"".join(two) for two in product((b"", b"ock/", *pieces), repeat=2)] + [b"/lock/"]
     for reach in (WEB, KeyPermissions("tags", (b"{web",), ())):
@@ -106,7 +118,7 @@ def test_listable_prefix_contains_only_readable_keys() -> None:
                 assert all(reach.may_read(prefix + ending) for ending in endings), prefix
             if prefix.startswith(unrestricted_prefixes(reach.reads)):
                 assert reach.may_read(prefix), prefix
-    assert all(map(WEB.may_list, (b"web/", b"{web/jobs}/lock/", CHANNELS + b"web/", b"\0\1")))
+    assert all(map(WEB.may_list, (b"web/", b"{web/jobs}/lock/", PUBSUB_PREFIX + b"web/", b"\0\1")))
 
 
 TEXTS = [b"".join(some) for count in range(6) for some in product((b"{", b"}", b"t"), repeat=count)]
