@@ -125,6 +125,12 @@ node: n1
 # (older name: keep_writes; SHARDKV_KEEP_WRITES, --keep-writes)
 #hinted_handoff_prefixes: []
 
+# number of replicas that must confirm a write with consistency all, even if fewer are responsive; 0
+# waits only for the responsive ones. The value of the group's leader applies, so use the same value
+# on all nodes
+# (integer, 0 to 9; SHARDKV_WRITE_QUORUM, --write-quorum)
+#write_quorum: 0
+
 # enable self-healing: re-create the replicas of dead nodes on other nodes, rebalance replicas and
 # shards (see `shardkv ctl growth`), and move leaders to the best-suited nodes
 # (true or false; SHARDKV_HEAL, --heal)

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
         NamesFull,
         NotAllowed,
         NotANumber,
+        NotEnoughReplicas,
         NotLoggedIn,
         NotOneShard,
         OutcomeUnknown,
@@ -221,6 +222,7 @@ __all__ = [
     "NoSuchFile",
     "NotAFile",
     "NotANumber",
+    "NotEnoughReplicas",
     "NotOneShard",
     "OutcomeUnknown",
     "Overloaded",
@@ -272,10 +274,10 @@ _EXPORTS = {
     "shardkv.coordination": "Change Holder",
     "shardkv.errors": "BatchCount BatchTooLong CheckFailed Closed DataUnusable DiskFull Forked "
     "IncompatibleCluster InvalidArgument KeyEmpty KeyTooLong LockLost LockTimeout NamesFull "
-    "NotAllowed NotANumber NotLoggedIn NotOneShard OutcomeUnknown Overloaded RequestNameReused "
-    "ShardKVError StoreInUse TooManyLogins TooStale TransactionCount TransactionTooLong "
-    "TokenExpired TtlOutOfRange Unavailable ValueTooLong VersionMismatch VersionOutOfRange "
-    "IdempotencyKeyReused=RequestNameReused InvalidCredentials=WrongLogin "
+    "NotAllowed NotANumber NotEnoughReplicas NotLoggedIn NotOneShard OutcomeUnknown Overloaded "
+    "RequestNameReused ShardKVError StoreInUse TooManyLogins TooStale TransactionCount "
+    "TransactionTooLong TokenExpired TtlOutOfRange Unavailable ValueTooLong VersionMismatch "
+    "VersionOutOfRange IdempotencyKeyReused=RequestNameReused InvalidCredentials=WrongLogin "
     "PermissionDenied=NotAllowed TooManyIdempotencyKeys=NamesFull Unauthenticated=NotLoggedIn",
     "shardkv.file_errors": "FileDamaged FileError FileExists=FileIsThere FileNotWritten "
     "FileReplaced IsAFile NoSuchFile NotAFile",

@@ -3,7 +3,7 @@
 `Consistency` describes the levels. The names from quorum-based stores are accepted as aliases for
 the level with the same guarantee: `one` is stale, and `quorum` and `all` are linearizable. With
 hinted handoff (`shardkv/hinted_handoff/`), `one` also returns the hinted writes on the client's
-node.
+node. A write with `all` also waits for every responsive voter (`shardkv/server/replica_waits.py`).
 
 `docs/data-model.md` explains which level to choose. `raft/core/reads.py` and
 `raft/host/staleness.py` explain why the reads are correct.
@@ -43,6 +43,7 @@ REPLICAS: Final = {
     "all": Consistency.LINEARIZABLE,
 }
 ONE: Final = "one"
+ALL: Final = "all"
 
 
 class Reading(NamedTuple):
@@ -104,9 +105,14 @@ def allows_hinted_write(consistency: object, *terms: object) -> bool:
     Raises:
         InvalidArgument: The consistency level is not valid for a write.
     """
-    if consistency in (None, *REPLICAS, "linearizable", Consistency.LINEARIZABLE):
-        return consistency == ONE and all(term is None for term in terms)
-    names = ", ".join(("linearizable", *REPLICAS))
-    raise InvalidArgument(
-        f"consistency for a write must be one of {names}, not {consistency!r:.40}"
-    )
+    check_write_consistency(consistency)
+    return consistency == ONE and all(term is None for term in terms)
+
+
+def check_write_consistency(consistency: object) -> None:
+    """Raise `InvalidArgument` unless the level is valid for a write. None is the default."""
+    if consistency not in (None, *REPLICAS, "linearizable", Consistency.LINEARIZABLE):
+        names = ", ".join(("linearizable", *REPLICAS))
+        raise InvalidArgument(
+            f"consistency for a write must be one of {names}, not {consistency!r:.40}"
+        )

@@ -34,6 +34,7 @@ ShardKVError
 │   └── Unfinished         the nodes respond, but an administrative change has not completed
 ├── TooStale               no replica is known to be fresh enough for a stale read
 ├── OutcomeUnknown         the request was sent and may or may not have been applied
+│   └── NotEnoughReplicas  the write is committed, but too few further replicas confirmed it
 ├── SessionError           the shard's deduplication table rejected the request
 │   ├── SessionExpired     the shard dropped the session; unanswered requests have an unknown
 │   │                      outcome, and new requests need a new session
@@ -534,6 +535,24 @@ class OutcomeUnknown(ShardKVError):
     new request and could apply the write a second time, so this error is not retriable unless the
     write has an idempotency key that the retry reuses.
     """
+
+
+class NotEnoughReplicas(OutcomeUnknown):
+    """A write with `consistency="all"` is committed, but too few replicas confirmed it in time.
+
+    The write is on a majority of the replicas and is visible to reads. Only whether it has reached
+    the others is unknown. Do not repeat it; call `wait_for_replicas` to continue waiting.
+
+    Attributes:
+        confirmed: The number of replicas that have the write on disk, or None if it is unknown.
+        required: The number of replicas that the write needs, or None if it is unknown.
+    """
+
+    def __init__(
+        self, reason: str, confirmed: int | None = None, required: int | None = None
+    ) -> None:
+        super().__init__(f"the write is committed on a majority of the replicas, but {reason}")
+        self.confirmed, self.required = confirmed, required
 
 
 class SessionError(ShardKVError):

@@ -13,7 +13,7 @@ from shardkv import aio
 
 _STORE: Final = (
     *("get", "get_row", "get_many", "put", "put_many", "append", "delete", "batch"),
-    *("list", "list_page", "count", "shards_of", "session"),
+    *("list", "list_page", "count", "shards_of", "session", "wait_for_replicas"),
     *("delete_many", "delete_prefix", "delete_range"),
     *("txn", "add", "transact", "snapshot"),
     *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),

@@ -72,10 +72,12 @@ class SimCluster:
         observer: Observer | None = None,
         heal: HealPolicy | None = None,
         keeps: tuple[str, ...] = (),
+        write_quorum: int = 0,
     ) -> None:
         self.chance = chance
         self.heal = heal
         self.keeps = keeps
+        self.write_quorum = write_quorum
         self.observer = observer or Observer()
         self.nshards = nshards
         self.raft = raft or RaftConfig()

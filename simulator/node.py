@@ -80,6 +80,7 @@ class NodeEnvironment(Protocol):
     nshards: int
     heal: HealPolicy | None
     keeps: tuple[str, ...]
+    write_quorum: int
     may_be_ruined: bool
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine: ...
@@ -295,6 +296,7 @@ class SimNode:
             services=NodeServices(
                 has_disk_space=lambda: space.has_disk_space,
                 now=lambda: self._loop.time() + self.clock_offset,
+                write_quorum=cluster.write_quorum,
             ),
         )
         await self.assembly.open()

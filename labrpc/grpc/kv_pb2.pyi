@@ -13,10 +13,12 @@ class Consistency(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SPREAD: _ClassVar[Consistency]
     STALE: _ClassVar[Consistency]
     ONE: _ClassVar[Consistency]
+    ALL: _ClassVar[Consistency]
 LINEARIZABLE: Consistency
 SPREAD: Consistency
 STALE: Consistency
 ONE: Consistency
+ALL: Consistency
 
 class GetRequest(_message.Message):
     __slots__ = ("key", "consistency", "max_age_seconds", "session", "with_ttl")

@@ -30,6 +30,7 @@ from shardkv.protocol import (
     ranges,
     reads,
     recovery,
+    replica_waits,
     session_owners,
     usage,
     verify,
@@ -91,6 +92,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     hinted_handoff.HINT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     hinted_handoff.HINT_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     hinted_handoff.HINT_STATUS: Rpc(AccessRule.USER, Startup.DEFERRED),
+    replica_waits.WAIT_FOR_REPLICAS: Rpc(AccessRule.USER, Startup.DEFERRED),
     usage.SCAN: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     usage.HOT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     # The shard map and the controller

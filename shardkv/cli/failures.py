@@ -18,6 +18,7 @@ from raft.errors import DataInUse, DataUnusable, StorageFailed
 from shardctrler.errors import NoSuchConfig, ShardCtrlerError
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardkv.errors import (
+    NotEnoughReplicas,
     OutcomeUnknown,
     SessionExpired,
     ShardKVError,
@@ -73,6 +74,9 @@ def report_for(error: BaseException) -> ErrorReport:
             return ErrorReport(error.status, error.code, str(error), error.hint)
         case ConfigError():
             return ErrorReport(Exit.USAGE, name, str(error))
+        case NotEnoughReplicas():
+            hint = "do not repeat the write; `shardkv status` shows the replicas"
+            return ErrorReport(Exit.UNKNOWN, name, str(error), hint)
         case OutcomeUnknown() | ChangeUnknown() | SessionExpired() | Unknown():
             hint = "read the current state before retrying"
             return ErrorReport(Exit.UNKNOWN, name, f"outcome unknown: {error}", hint)

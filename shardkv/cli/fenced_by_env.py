@@ -78,6 +78,12 @@ class FencedClerk:
     def __getattr__(self, name: str) -> Any:
         return forward_read(self._clerk, name)
 
+    async def wait_for_replicas(
+        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+    ) -> int:
+        """Also wait for the lock's shard, which records that a fenced write has committed."""
+        return await self._clerk.wait_for_replicas([*keys, self._fenced.claim], timeout=timeout)
+
     async def put(
         self,
         key: bytes,

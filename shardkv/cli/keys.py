@@ -33,6 +33,7 @@ from shardkv.cli.request import (
     print_result,
     run,
     run_on_store,
+    run_write,
 )
 from shardkv.consistency import allows_hinted_write
 from shardkv.errors import NotAllowed, ShardKVError, ValueTooLong
@@ -145,10 +146,11 @@ def put(
             _print_version(request, result.version)
         return
     idempotency_key = _idempotency_key_bytes(request_id)
-    version = run_on_store(
+    version = run_write(
         request,
+        consistency,
+        [name],
         lambda kv: kv.put(name, data, ttl=ttl, if_version=if_version, once=idempotency_key),
-        write=True,
     )
     _print_version(request, version)
 
@@ -175,6 +177,7 @@ def append(
     ttl: float | Keep | None,
     request_id: str | None,
     escaped: bool,
+    consistency: str | None,
 ) -> None:
     """Append VALUE to the value of KEY. A missing key is treated as empty.
 
@@ -182,8 +185,11 @@ def append(
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     idempotency_key = _idempotency_key_bytes(request_id)
-    version = run_on_store(
-        request, lambda kv: kv.append(name, data, ttl=ttl, once=idempotency_key), write=True
+    version = run_write(
+        request,
+        consistency,
+        [name],
+        lambda kv: kv.append(name, data, ttl=ttl, once=idempotency_key),
     )
     _print_version(request, version)
 
@@ -424,7 +430,7 @@ def delete(
         else:
             await kv.delete(name, if_version=if_version, once=_idempotency_key_bytes(request_id))
 
-    run_on_store(request, lambda kv: _delete_each(names, partial(delete_one, kv)), write=True)
+    run_write(request, consistency, names, lambda kv: _delete_each(names, partial(delete_one, kv)))
     if by := ", ".join(sorted(hint_nodes - {""})):
         print_result(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
     else:
@@ -661,7 +667,9 @@ Examples:
 @escaped_option
 @write_options
 @cluster_options
-def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> None:
+def expire(
+    request: Request, key: str, seconds: float | None, escaped: bool, consistency: str | None
+) -> None:
     """Set or show the TTL of KEY.
 
     With SECONDS (for example, 60 or 5m), set KEY to expire after that time, replacing any existing
@@ -672,7 +680,7 @@ def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> 
     """
     name = key_bytes(key, escaped=escaped)
     if seconds is not None:
-        _set_ttl(request, name, seconds)
+        _set_ttl(request, consistency, name, seconds)
         return
     ttl_info = run_on_store(request, lambda kv: kv.get_ttl(name))
     if not ttl_info.version:
@@ -691,20 +699,20 @@ Examples:
 @escaped_option
 @write_options
 @cluster_options
-def persist(request: Request, key: str, escaped: bool) -> None:
+def persist(request: Request, key: str, escaped: bool, consistency: str | None) -> None:
     """Remove the TTL of KEY, so that it does not expire.
 
     The value and version do not change. Exits with status 1 if KEY does not exist.
     """
-    _set_ttl(request, key_bytes(key, escaped=escaped), None)
+    _set_ttl(request, consistency, key_bytes(key, escaped=escaped), None)
 
 
-def _set_ttl(request: Request, name: bytes, seconds: float | None) -> None:
+def _set_ttl(request: Request, consistency: str | None, name: bytes, seconds: float | None) -> None:
     """Set a key's TTL, or remove it if `seconds` is None."""
 
-    def change(kv: "Clerk") -> Awaitable[bool]:
-        return kv.persist(name) if seconds is None else kv.expire(name, seconds)
+    async def change(kv: "Clerk") -> None:
+        if not await (kv.persist(name) if seconds is None else kv.expire(name, seconds)):
+            raise not_found(name)
 
-    if not run_on_store(request, change, write=True):
-        raise not_found(name)
+    run_write(request, consistency, [name], change)
     print_result(request, {"ttl": seconds}, "")

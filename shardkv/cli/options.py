@@ -162,15 +162,14 @@ READS_HELP: Final = (
     "linearizable. For keys under hinted_handoff_prefixes, one reads from a single node with "
     "no age limit."
 )
-HINTED_HANDOFF_HELP: Final = (
-    "With one, a single node stores the write as a hinted write if the quorum is unavailable, "
-    "and delivers it later. This applies only to keys under hinted_handoff_prefixes and to "
-    "writes without other options. In all other cases, including all, a write is acknowledged "
-    "once a majority of replicas has it on disk."
-)
 WRITES_HELP: Final = (
-    "Accepted for compatibility and ignored. Every write is acknowledged once a majority of "
-    "replicas has it on disk, and is then visible to every linearizable read."
+    "By default, a write is acknowledged once a majority of replicas has it on disk. With all, "
+    "the command also waits for every responsive replica."
+)
+HINTED_HANDOFF_HELP: Final = (
+    f"{WRITES_HELP} With one, a single node stores the write as a hinted write if the quorum is "
+    "unavailable, and delivers it later. This applies only to keys under "
+    "hinted_handoff_prefixes and to writes without other options."
 )
 
 
@@ -212,6 +211,4 @@ _WRITE_CONSISTENCY: Final = click.Choice(tuple(DYNAMO_LEVELS), case_sensitive=Fa
 hinted_handoff_option: Final = click.option(
     "--consistency", type=_WRITE_CONSISTENCY, help=HINTED_HANDOFF_HELP
 )
-write_options: Final = click.option(
-    "--consistency", type=_WRITE_CONSISTENCY, help=WRITES_HELP, expose_value=False
-)
+write_options: Final = click.option("--consistency", type=_WRITE_CONSISTENCY, help=WRITES_HELP)

@@ -35,6 +35,7 @@ from shardkv.client_environment import (
     parse_endpoints,
     read_cluster_file,
 )
+from shardkv.consistency import ALL
 from shardkv.errors import Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
@@ -379,6 +380,22 @@ def run_on_store(
             return await act(store)
 
     return run(work(), write=write)
+
+
+def run_write(
+    request: Request,
+    consistency: str | None,
+    keys: Sequence[bytes | str],
+    write: Callable[["Clerk"], Awaitable[R]],
+) -> R:
+    """Like `run_on_store`, for a write to `keys` that has the `--consistency` option."""
+    if consistency != ALL:
+        return run_on_store(request, write, write=True)
+    from shardkv.client.replica_waits import write_to_all
+
+    return run_on_store(
+        request, lambda kv: write_to_all(kv, keys, write(kv), request.timeout), write=True
+    )
 
 
 def print_progress(verb: str, line: str) -> None:

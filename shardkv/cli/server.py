@@ -2,8 +2,8 @@
 
 Such stores keep N replicas, read from R and require W to acknowledge a write. shardkv always
 commits on a majority, which satisfies any R and W up to a majority. If both are 1, the node also
-accepts hinted writes while the quorum is unavailable. The effect of these flags is printed at
-startup.
+accepts hinted writes while the quorum is unavailable. A W above a majority becomes the setting
+`write_quorum`. The effect of these flags is printed at startup.
 """
 
 from collections.abc import Mapping
@@ -86,8 +86,9 @@ Example with three nodes on this machine, each in its own terminal:
 @click.option(
     "--write-quorum",
     type=BoundedInt(1, REPLICAS_MAX),
-    help="Write quorum W, at most a majority of N. Writes are acknowledged by a majority "
-    "regardless of W. If R and W are both 1, this node accepts `--consistency one` "
+    help="Write quorum W, at most N. Every write is stored on a majority. If W is higher, a "
+    "`--consistency all` write fails unless W replicas confirm it. "
+    "If R and W are both 1, this node accepts `--consistency one` "
     "writes as hinted writes while the quorum is unavailable.",
 )
 @click.option(
@@ -129,6 +130,8 @@ def server(
         flags["seeds"] = (given["seeds"].joined if "seeds" in given else "") or address
     if read_quorum == write_quorum == 1 and HINTED_HANDOFF_KEY not in given:
         flags[HINTED_HANDOFF_KEY] = values.EVERY_KEY
+    if write_quorum is not None and write_quorum > replicas // 2 + 1:
+        flags["write_quorum"] = str(write_quorum)
     notes = quorum_notes(replicas, read_quorum, write_quorum)
     if virtual_nodes is not None:
         notes.append(
@@ -206,16 +209,25 @@ def quorum_notes(replicas: int, read: int | None, write: int | None) -> list[str
     """Return notes on the effective behavior of the given R and W.
 
     Raises:
-        ConfigError: R or W exceeds a majority.
+        ConfigError: R exceeds a majority, or W exceeds N.
     """
     majority = replicas // 2 + 1
-    for flag, quorum in (("--read-quorum", read), ("--write-quorum", write)):
-        if quorum is not None and quorum > majority:
-            raise ConfigError(
-                f"{flag} {quorum} exceeds the majority: {majority} of {replicas} replicas are "
-                "enough for every read to see every write, and waiting for more would only "
-                "reduce fault tolerance"
-            )
+    if read is not None and read > majority:
+        raise ConfigError(
+            f"--read-quorum {read} exceeds the majority: {majority} of {replicas} replicas are "
+            "enough for every read to see every write, and waiting for more would only "
+            "reduce fault tolerance"
+        )
+    if write is not None and write > replicas:
+        raise ConfigError(
+            f"--write-quorum {write} exceeds the replication factor of {replicas}; lower it, or "
+            "raise --replicas"
+        )
+    if write is not None and write > majority:
+        return [
+            f"a `--consistency all` write fails unless {write} of {replicas} replicas confirm it; "
+            f"other writes are acknowledged by {majority}. Give every node the same --write-quorum"
+        ]
     if read == write == 1:
         return [
             f"each write is stored on {majority} of {replicas} replicas; without a quorum, this "

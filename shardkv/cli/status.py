@@ -47,6 +47,7 @@ from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks,
 from shardkv.diagnosis.events import ASPECTS, UNIQUE_KINDS
 from shardkv.diagnosis.shard_availability import SERVED, describe_unserved
 from shardkv.diagnosis.survey import Survey
+from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
     LOAD,
@@ -60,6 +61,7 @@ from shardkv.protocol.admin import (
     ShardStatus,
 )
 from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
@@ -261,8 +263,10 @@ async def _watch(request: Request) -> list[str]:
 async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
     found = await conn.survey()
-    hint_queues, balance = await asyncio.gather(
-        hinted_writes_by_node(conn, found), fetch_balance(conn.transport, found.seen)
+    hint_queues, balance, settings = await asyncio.gather(
+        hinted_writes_by_node(conn, found),
+        fetch_balance(conn.transport, found.seen),
+        ask_responding(conn, found, SETTINGS, NodeSettings),
     )
     report, node_loads, faults, alarms, locks, stored = await asyncio.gather(
         fetch_health_report(conn.transport, found.seen),
@@ -278,7 +282,10 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
         list(node_loads.values()),
         faults=faults,
         differences=[text for one in alarms.values() for text in one.messages],
-        node_warnings=[text for one in alarms.values() for text in one.warnings],
+        node_warnings=[
+            *(text for one in alarms.values() for text in one.warnings),
+            *write_quorum_mismatches(found, settings),
+        ],
         locks=list(locks.values()),
         stored=stored,
         hint_queues=hint_queues,

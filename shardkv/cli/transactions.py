@@ -23,6 +23,7 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run_on_store,
+    run_write,
 )
 from shardkv.errors import (
     BatchCount,
@@ -89,7 +90,7 @@ Examples:
 @_repeatable("delete", (_WORD,), "KEY", "Delete KEY.")
 @write_options
 @cluster_options
-def txn(request: Request, **given: Any) -> None:
+def txn(request: Request, consistency: str | None, **given: Any) -> None:
     """Atomically apply all writes if all checks (--if-...) pass. The keys can be in any shards.
 
     Writes are applied in the order put, append, add, delete. Every option can be repeated. A
@@ -115,7 +116,7 @@ def txn(request: Request, **given: Any) -> None:
         raise click.UsageError("nothing to do: specify --put, --append, --add, --delete or a check")
     if [value for _, value in (*given["if_value"], *given["put"], *given["append"])].count("-") > 1:
         raise click.UsageError("only one value can be read from standard input")
-    done = _run_transaction(request, checks, changes)
+    done = _run_transaction(request, consistency, checks, changes)
     results = list(zip(changes, done.versions, done.numbers, strict=True))
     rows = [_write_fields(*result) for result in results]
     lines = [_format_write(*result) for result in results]
@@ -124,7 +125,7 @@ def txn(request: Request, **given: Any) -> None:
 
 
 def _run_transaction(
-    request: Request, checks: Sequence[Checked], changes: Sequence[Written]
+    request: Request, consistency: str | None, checks: Sequence[Checked], changes: Sequence[Written]
 ) -> Done:
     async def commit(store: "Clerk") -> Done:
         try:
@@ -132,7 +133,8 @@ def _run_transaction(
         except ShardKVError as error:
             raise _with_key_in_error(error, checks, changes) from error
 
-    return run_on_store(request, commit, write=True)
+    keys = [*(check.key for check in checks), *(change.key for change in changes)]
+    return run_write(request, consistency, keys, commit)
 
 
 def _with_key_in_error(
@@ -165,13 +167,20 @@ Examples:
 @escaped_option
 @write_options
 @cluster_options
-def add(request: Request, key: str, number: int, ttl: "float | Keep | None", escaped: bool) -> None:
+def add(
+    request: Request,
+    key: str,
+    number: int,
+    ttl: "float | Keep | None",
+    escaped: bool,
+    consistency: str | None,
+) -> None:
     """Add N (default 1) to the decimal integer stored in KEY, and print the result.
 
     A missing key is treated as 0.
     """
     name = key_bytes(key, escaped=escaped)
-    done = _run_transaction(request, [], [Add(name, number, ttl=ttl)])
+    done = _run_transaction(request, consistency, [], [Add(name, number, ttl=ttl)])
     (total,), (version,) = done.numbers, done.versions
     print_result(request, {"number": total, "version": version}, f"{total}\n")
 
@@ -261,6 +270,7 @@ def batch(
     deletes: tuple[str, ...],
     conditions: tuple[tuple[str, int], ...],
     atomic: bool,
+    consistency: str | None,
 ) -> None:
     """Set each KEY to its VALUE atomically.
 
@@ -276,11 +286,16 @@ def batch(
     if twice := [key for key, count in Counter(key for key, _ in conditions).items() if count > 1]:
         raise click.UsageError(f"--if-version was given twice for {quoted(twice[0])}")
     operations = _operations(pairs, appends, deletes, dict(conditions))
-    parts = run_on_store(
-        request, lambda kv: _send_batches(kv, operations, atomic=atomic), write=True
-    )
+
+    async def send(store: "Clerk") -> tuple[ShardBatch, ...]:
+        parts = await _send_batches(store, operations, atomic=atomic)
+        if any(part.error is not None for part in parts):
+            print_result(request, _as_json(parts), _as_text(parts))
+            _raise_if_failed(parts)
+        return parts
+
+    parts = run_write(request, consistency, [one.key for one in operations], send)
     print_result(request, _as_json(parts), _as_text(parts))
-    _raise_if_failed(parts)
 
 
 def _operations(

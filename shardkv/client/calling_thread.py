@@ -51,7 +51,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.txn.transaction import TransactionPending, Write, to_wire_write
-from shardkv.consistency import Consistency, allows_hinted_write, reading
+from shardkv.consistency import ALL, Consistency, allows_hinted_write, reading
 from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
 from shardkv.protocol.kv import BadFrame, Reply
@@ -173,12 +173,13 @@ class CallingThread:
     ) -> Version:
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
-        if consistency is not None and allows_hinted_write(
-            consistency, ttl, if_version, session, once
+        if consistency is not None and (
+            consistency == ALL or allows_hinted_write(consistency, ttl, if_version, session, once)
         ):
             return self._on_loop(
-                self._clerk.put, key, value, consistency=consistency, timeout=timeout
-            )
+                self._clerk.put, key, value, ttl=ttl, if_version=if_version, session=session,
+                once=once, consistency=consistency, timeout=timeout,
+            )  # fmt: skip
         return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
 
     def append(
@@ -209,8 +210,13 @@ class CallingThread:
     ) -> None:
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
-        if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
-            self._on_loop(self._clerk.delete, key, consistency=consistency, timeout=timeout)
+        if consistency is not None and (
+            consistency == ALL or allows_hinted_write(consistency, if_version, session, once)
+        ):
+            self._on_loop(
+                self._clerk.delete, key, if_version=if_version, session=session, once=once,
+                consistency=consistency, timeout=timeout,
+            )  # fmt: skip
         else:
             self._write(Op.DELETE, key, b"", None, if_version, session, once, timeout)
 

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import starmap
 from os import PathLike
 from random import Random
@@ -63,6 +63,7 @@ from shardkv.client.txn.transaction import (
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
 from shardkv.consistency import (
+    ALL,
     ONE,
     STALE_SECONDS_MAX,
     Consistency,
@@ -117,6 +118,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
+    from shardkv.client.replica_waits import ReplicaWaits
     from shardkv.client.row_delete import DeleteRows
     from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
@@ -230,6 +232,7 @@ class Clerk:
         self._txn: dict[str, Transactions] = {}  # By RPC method.
         self._ttl: dict[str, TtlClient] = {}  # By RPC method.
         self._range_deletes: RangeDeleteEngine | None = None
+        self._replica_waits: ReplicaWaits | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
         self._hint_sender: HintSender | None = None
@@ -436,6 +439,8 @@ class Clerk:
                 unavailable, and delivers it later (hinted handoff). This applies only to keys under
                 the `hinted_handoff_prefixes` setting, and only to writes without `ttl`,
                 `if_version`, `session` and `idempotency_key`. All other writes need a quorum.
+                With `"all"`, the call also waits until every responsive replica has the write on
+                disk (see `wait_for_replicas`).
             timeout: The timeout in seconds.
 
         Returns:
@@ -449,14 +454,18 @@ class Clerk:
             Unavailable: No node accepted the write in time. It was not applied.
             OutcomeUnknown: The write was sent, but no response arrived in time. It may have been
                 applied.
+            NotEnoughReplicas: With `"all"`, the write is committed, but too few replicas confirmed
+                it in time. This is a subclass of `OutcomeUnknown`.
         """
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
-        if consistency is not None and allows_hinted_write(
-            consistency, ttl, if_version, session, once
-        ):
-            written = await self.write_or_keep(key, to_bytes(value, "value"), timeout=timeout)
-            return written.version
+        if consistency is not None:
+            if allows_hinted_write(consistency, ttl, if_version, session, once):
+                written = await self.write_or_keep(key, to_bytes(value, "value"), timeout=timeout)
+                return written.version
+            if consistency == ALL:
+                put = partial(self.put, ttl=ttl, if_version=if_version, session=session, once=once)
+                return await self._write_to_all(key, partial(put, key, value), timeout)
         if ttl is not None:
             return await self._write_one_with_ttl(
                 _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
@@ -516,9 +525,14 @@ class Clerk:
         """
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
-        if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
-            await self.write_or_keep(key, None, timeout=timeout)
-            return
+        if consistency is not None:
+            if allows_hinted_write(consistency, if_version, session, once):
+                await self.write_or_keep(key, None, timeout=timeout)
+                return
+            if consistency == ALL:
+                delete = partial(self.delete, if_version=if_version, session=session, once=once)
+                await self._write_to_all(key, partial(delete, key), timeout)
+                return
         future = self._loop.create_future()
         pending = build_write(future, Op.DELETE, key, b"", if_version, once, session, self._cluster)
         if tombstone := await self._operations.run(pending, timeout):
@@ -649,6 +663,38 @@ class Clerk:
         left = self._operations.resolve_timeout(timeout) - (self._loop.time() - started)
         done = await self._transact((), writes, session, left)
         return self._remember_writes(writes, done.versions)
+
+    async def wait_for_replicas(
+        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+    ) -> int:
+        """Wait until every responsive replica has the acknowledged writes to these keys on disk.
+
+        This gives any earlier write, such as a batch or transaction, the guarantee of
+        `consistency="all"`. A replica that is down or more than 5 seconds behind is not awaited,
+        unless it is needed to reach the nodes' `write_quorum`.
+
+        Args:
+            keys: The keys that were written. For a transaction, include those of its checks.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The number of replicas that have the writes, in the group that has the fewest.
+
+        Raises:
+            InvalidArgument: There are no keys, or one is invalid.
+            NotEnoughReplicas: Too few replicas confirmed the writes in time.
+        """
+        from shardkv.client.replica_waits import ReplicaWaits  # Imported on first use.
+
+        self._operations.check_open()
+        seconds = positive_seconds(self._operations.resolve_timeout(timeout))
+        deadline = self._loop.time() + seconds
+        shards = await self.shards_of(keys, timeout=seconds)
+        if not shards:
+            raise InvalidArgument("wait_for_replicas needs at least one key")
+        if self._replica_waits is None:
+            self._replica_waits = ReplicaWaits(self._operations)
+        return await self._replica_waits.wait(shards, deadline - self._loop.time())
 
     # Deleting many keys
 
@@ -1774,6 +1820,14 @@ class Clerk:
             self._acknowledged.append((key, version, is_delete))
 
     # Implementation
+
+    def _write_to_all(
+        self, key: bytes | str, write: Callable[..., Awaitable[T]], timeout: float | None
+    ) -> Awaitable[T]:
+        from shardkv.client.replica_waits import write_to_all  # Imported on first use.
+
+        seconds = self._operations.resolve_timeout(timeout)
+        return write_to_all(self, (key,), write(timeout=seconds), seconds)
 
     def _transact(
         self,

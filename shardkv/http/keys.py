@@ -10,7 +10,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, Protocol, TypeVar
 
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.consistency import ONE, allows_hinted_write
+from shardkv.client.replica_waits import write_to_all
+from shardkv.consistency import ALL, ONE, allows_hinted_write, check_write_consistency
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.http.browser_origin import is_local_command_line
 from shardkv.http.conditions import (
@@ -135,7 +136,7 @@ class KeyHandlers:
 
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
-        key, timeout, condition, is_one = _parse_write(request, "consistency")
+        key, timeout, condition, level = _parse_write(request, "consistency")
         idempotency, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
@@ -145,7 +146,7 @@ class KeyHandlers:
         session = session_of(clerk, request.headers)
         echoed = value if sent == JSON else None
         if (
-            is_one
+            level == ONE
             and condition is UNCONDITIONAL
             and allows_hinted_write(ONE, idempotency, ttl, session)
         ):
@@ -159,7 +160,10 @@ class KeyHandlers:
             )  # fmt: skip
 
         with session_token_on_errors(session):
-            version = await _perform_write(clerk, key, condition, idempotency, timeout, write)
+            writing = _perform_write(clerk, key, condition, idempotency, timeout, write)
+            version = await (
+                write_to_all(clerk, (key,), writing, timeout) if level == ALL else writing
+            )
         return with_session_token(written_reply(key, form, version, STORED, echoed), session)
 
     async def append(self, request: RequestContext) -> Reply:
@@ -184,14 +188,18 @@ class KeyHandlers:
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /kv/{key}`. Without `If-Match`, deleting a missing key succeeds."""
-        key, timeout, condition, is_one = _parse_write(request, "consistency")
+        key, timeout, condition, level = _parse_write(request, "consistency")
         idempotency = parse_idempotency_key(request.headers)
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
-        if is_one and condition is UNCONDITIONAL and allows_hinted_write(ONE, idempotency, session):
+        if (
+            level == ONE
+            and condition is UNCONDITIONAL
+            and allows_hinted_write(ONE, idempotency, session)
+        ):
             result = await clerk.write_or_keep(key, None, timeout=timeout)
             return hinted_write_reply(key, form, result, DELETED, None)
 
@@ -203,7 +211,8 @@ class KeyHandlers:
             )
 
         with session_token_on_errors(session):
-            await _perform_write(clerk, key, condition, idempotency, timeout, write)
+            writing = _perform_write(clerk, key, condition, idempotency, timeout, write)
+            await (write_to_all(clerk, (key,), writing, timeout) if level == ALL else writing)
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
     async def legacy_get(self, request: RequestContext) -> Reply:
@@ -301,17 +310,19 @@ def _not_modified(row: Row, condition: Condition) -> Reply | None:
     return None
 
 
-def _parse_write(request: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
-    """Return a write's key, timeout and preconditions, and whether it has `consistency=one`.
+def _parse_write(request: RequestContext, *more: str) -> tuple[bytes, float, Condition, str]:
+    """Return a write's key, timeout, preconditions and consistency level, which may be "".
 
     Args:
         more: The query parameters allowed in addition to `timeout`.
     """
     key = parse_key(request.rest)
     query = parse_query(request.query, "timeout", *more)
-    level = query.get("consistency")
-    is_one = level is not None and allows_hinted_write(decode_text(level.lower(), "consistency"))
-    return key, parse_timeout(query), parse_condition(request.headers), is_one
+    level = ""
+    if "consistency" in query:
+        level = decode_text(query["consistency"].lower(), "consistency")
+        check_write_consistency(level)
+    return key, parse_timeout(query), parse_condition(request.headers), level
 
 
 def _perform_write(

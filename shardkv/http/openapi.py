@@ -124,7 +124,9 @@ WRITE_CONSISTENCY: Final = in_query(
     "consistency",
     "With `one`, the node accepts the write without a quorum if necessary (hinted handoff) "
     "and returns 202. The key must be under `hinted_handoff_prefixes`, and no header may "
-    "request a stronger guarantee.",
+    "request a stronger guarantee. With `all`, the response also waits until every responsive "
+    "replica has the write on disk. If too few confirm it in time, the status is 504 with the "
+    "type `not-enough-replicas`, and the write is committed.",
     {"type": "string", "enum": ["linearizable", *REPLICAS]},
 )
 MAX_AGE: Final = in_query(

@@ -23,6 +23,7 @@ from shardkv.errors import (
     NamesFull,
     NotAllowed,
     NotANumber,
+    NotEnoughReplicas,
     NotLoggedIn,
     OutcomeUnknown,
     Overloaded,
@@ -207,6 +208,8 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(429, name, text, retry_after(IDEMPOTENCY_RETRY_SECONDS))
         case WindowFull():
             return Problem(429, name, text, retry_after())
+        case NotEnoughReplicas():
+            return Problem(504, name, text)
         case OutcomeUnknown() | ChangeUnknown():
             return Problem(504, name, f"{text}; check whether it was applied before retrying")
         case WrongLogin():

@@ -63,6 +63,7 @@ from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.locks import QueueService, locks_held
 from shardkv.server.node_services import NodeServices
 from shardkv.server.read_service import ReadService
+from shardkv.server.replica_waits import ReplicaWaitService
 from shardkv.server.service import StoreService
 from shardkv.server.session_expiry import SessionExpiry
 from shardkv.server.session_owners import SessionOwners
@@ -141,6 +142,7 @@ class GroupServices:
         )
         self.service = StoreService(transport, services := services or NodeServices())
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.config_page)
+        self.replica_waits = ReplicaWaitService(transport, self.service, services.write_quorum)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
         self._batcher = Batcher()

@@ -22,6 +22,7 @@ _TYPES: Final[dict[type, str]] = {
     errors.WindowFull: "overloaded",
     errors.DiskFull: "disk-full",
     errors.OutcomeUnknown: "outcome-unknown",
+    errors.NotEnoughReplicas: "not-enough-replicas",
     errors.NotAllowed: "not-allowed",
     errors.NotLoggedIn: "login-required",
     errors.WrongLogin: "wrong-login",

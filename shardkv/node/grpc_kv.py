@@ -30,7 +30,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.watches import Watch, split_changes
-from shardkv.consistency import ONE, Consistency, allows_hinted_write
+from shardkv.consistency import ALL, ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
 from shardkv.errors import (
     Closed,
@@ -240,6 +240,7 @@ class TypedService:
             if_version=if_version,
             session=session,
             once=_idempotency_key(request),
+            consistency=ALL if request.consistency == kv.ALL else None,
             timeout=timeout,
         )
         return kv.PutReply(version=version, session=_token(session))
@@ -271,6 +272,7 @@ class TypedService:
             if_version=if_version,
             session=session,
             once=_idempotency_key(request),
+            consistency=ALL if request.consistency == kv.ALL else None,
             timeout=timeout,
         )
         return kv.DeleteReply(session=_token(session))
@@ -582,6 +584,7 @@ _CONSISTENCIES: Final[Mapping[int, Consistency | str]] = {
     kv.SPREAD: Consistency.SPREAD,
     kv.STALE: Consistency.STALE,
     kv.ONE: ONE,
+    kv.ALL: ALL,
 }
 
 
@@ -607,9 +610,11 @@ def _allows_hint(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> b
     Raises:
         InvalidArgument: The consistency is not valid for this write.
     """
-    if request.consistency != kv.ONE:
-        raise InvalidArgument("the consistency of a write must be LINEARIZABLE or ONE")
-    return allows_hinted_write(ONE, _idempotency_key(request), *terms)
+    if request.consistency not in (kv.ONE, kv.ALL):
+        raise InvalidArgument("the consistency of a write must be LINEARIZABLE, ONE or ALL")
+    return allows_hinted_write(
+        _CONSISTENCIES[request.consistency], _idempotency_key(request), *terms
+    )
 
 
 def _parse_operation(at: int, message: kv.BatchOperation) -> BatchOperation:

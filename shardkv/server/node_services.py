@@ -62,5 +62,7 @@ class NodeServices:
     """Returns the wall clock in milliseconds. Only an embedded store sets this, so that TTLs keep
     running while it is closed (`key_expiry.py`).
     """
+    write_quorum: int = 0
+    """The number of voters that must have a write with `consistency="all"`, or 0 for no minimum."""
     tracing: Tracing | None = None
     """Receives the spans of traced writes. If None, nothing is traced."""

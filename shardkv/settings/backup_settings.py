@@ -15,6 +15,7 @@ from shardkv.settings.values import EVERY_KEY
 
 SAVED_KEYS: Final = (
     "keep_writes",
+    "write_quorum",
     "rights_age_max_seconds",
     "http_actions",
     "http_get_writes",
@@ -49,17 +50,19 @@ def settings_for_backup(config: NodeConfig) -> BackupSettings:
 def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     """Combine the settings of several nodes, which may differ.
 
-    The result has the hinted prefixes of all nodes and the strictest limit on stale permissions.
-    The other settings constrain each other, so they are taken together from the largest set of
-    nodes that agree on them.
+    The result has the hinted prefixes of all nodes, the highest write quorum and the strictest
+    limit on stale permissions. The other settings constrain each other, so they are taken together
+    from the largest set of nodes that agree on them.
     """
-    merged_separately = ("keep_writes", "rights_age_max_seconds")
+    merged_separately = ("keep_writes", "write_quorum", "rights_age_max_seconds")
     votes = Counter(
         tuple(sorted(i for i in node.items() if i[0] not in merged_separately)) for node in nodes
     )
     found = dict(votes.most_common(1)[0][0]) if votes else {}
     if prefixes := {prefix for node in nodes for prefix in node.get("keep_writes", ())}:
         found["keep_writes"] = tuple(sorted(prefixes))
+    if quorums := [quorum for node in nodes for quorum in node.get("write_quorum", ())]:
+        found["write_quorum"] = (max(quorums, key=int),)
     if ages := [age for node in nodes for age in node.get("rights_age_max_seconds", ())]:
         found["rights_age_max_seconds"] = (min(ages, key=int),)
     return found

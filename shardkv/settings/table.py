@@ -230,6 +230,11 @@ class NodeConfig:
         "node stores writes with consistency one on its own disk and delivers them later. "
         "Until then, they are lost if that disk fails", default=())
     )  # fmt: skip
+    write_quorum: int = _key(
+        Key(INTEGER, "number of replicas that must confirm a write with consistency all, even if "
+        "fewer are responsive; 0 waits only for the responsive ones. The value of the group's "
+        "leader applies, so use the same value on all nodes", default=0, low=0, high=9)
+    )  # fmt: skip
     heal: bool = _key(
         Key(BOOLEAN, "enable self-healing: re-create the replicas of dead nodes on other nodes, "
         "rebalance replicas and shards (see `shardkv ctl growth`), and move leaders to the "

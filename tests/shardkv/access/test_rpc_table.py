@@ -82,6 +82,7 @@ recover.left         OPERATE  UNREGISTERED
 recover.rebirth      OPERATE  UNREGISTERED  audited
 recover.retire       OPERATE  UNREGISTERED  audited
 recover.stands       OPERATE  UNREGISTERED
+replicas.wait        USER     DEFERRED
 session.owner        OPERATE  DEFERRED
 shard.pull           OPERATE  DEFERRED      nodes-only
 shard.settled        OPERATE  DEFERRED      nodes-only

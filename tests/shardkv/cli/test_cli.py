@@ -537,7 +537,7 @@ def test_endpoints_are_discovered_from_local_data_directories(
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ("-write-quorum=3", "2 of 3 replicas are enough"),
+        ("-write-quorum=4", "exceeds the replication factor of 3"),
         ("--read-quorum 4 -replicas 5", "3 of 5 replicas are enough"),
         ("-address=:8080", "must be HOST:PORT"),
         ("-address=0.0.0.0:8080", "set SHARDKV_LISTEN_HOST=0.0.0.0"),
