@@ -55,8 +55,8 @@ _ROWS = (
         Edit("shardkv.cli.siblings", " or isinstance(refusal, NotLoggedIn)", ""),
     ),
     (
-        "Z07", "an export succeeds with some of the siblings after its user lost permission",
-        CUTS + "export_fails_if_the_user_loses_permission_among_the_siblings",
+        "Z07", "a listing succeeds with some of the siblings after its user lost permission",
+        CUTS + "listing_fails_if_the_user_loses_permission_among_the_siblings",
         Edit("shardkv.cli.siblings", "has_begun = True", "pass"),
     ),
     (

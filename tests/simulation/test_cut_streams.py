@@ -35,10 +35,13 @@ ERRORS = (ShardKVError, ShardCtrlerError, RpcError, Reported)
 ENDING_CUTS = (shutdown, revocation, expiry, permission_loss)
 """The cuts that a stream cannot survive, unless it is almost complete."""
 WITH_SIBLINGS = ("aio export_file", "cli list, with siblings", "cli export")
-"""A user who may not read the siblings gets the other keys, and from the CLI a warning."""
+"""A user who may not read the siblings gets the other keys, and from the CLI a warning.
+
+Like `/events`, which needs no permission, these can succeed after the user has lost permission.
+"""
 QUICK = {
     ("http GET /watch", shutdown),
-    ("http GET /watch", expiry),
+    ("grpc Watch", listing_outage),
     ("http GET /events", shutdown),
     ("http GET /kv/{key}, as a long poll", shutdown),
     ("http GET /kv", shutdown),
@@ -60,7 +63,9 @@ def cases():
         for cut in (*ENDING_CUTS, failover, outage, listing_outage):
             if cut is listing_outage and "watch" not in name.lower():
                 continue
-            if cut is permission_loss and name in WITH_SIBLINGS:
+            if cut is outage and name == "redis SUBSCRIBE":
+                continue  # Messages expire after 30 s, which `docs/watches.md` lists as a limit.
+            if cut is permission_loss and name in (*WITH_SIBLINGS, "http GET /events"):
                 continue
             tier = pytest.mark.slow if cut in (shutdown, revocation) else pytest.mark.release
             marks = () if (name, cut) in QUICK else tier
@@ -109,12 +114,12 @@ def test_stream_that_is_cut_at_any_step_fails_or_is_complete(world, name, cut):
 
 
 @pytest.mark.slow
-def test_export_fails_if_the_user_loses_permission_among_the_siblings(world):
+def test_listing_fails_if_the_user_loses_permission_among_the_siblings(world):
     found = set()
     for step in count():
         trial = Trial(world, permission_loss, step)
         with suppress(Reported):
-            found.add(len(set(read(trial, STREAMS["cli export"])) & set(SIBLINGS)))
+            found.add(len(set(read(trial, STREAMS["cli list, with siblings"])) & set(SIBLINGS)))
         if trial.cutting is None:
             break
 

@@ -39,11 +39,11 @@ from shardkv.util.backoff import RateLimit
 from tests.support import redis_cluster
 from tests.support.http import RecordingConnection
 from tests.support.redis_keys import use_tiny_segments
-from tests.support.stream_cuts import TABLE, USER, Trial, World, running_gateway
+from tests.support.stream_cuts import OUTAGE_SECONDS, TABLE, USER, Trial, World, running_gateway
 from tests.support.users import bearer
 
 KEYS = [f"key/{number}" for number in range(8)]
-SIBLINGS = [sibling_key(key.encode(), b"s" * ID_BYTES).decode() for key in KEYS[:5]]
+SIBLINGS = [sibling_key(key.encode(), b"s" * ID_BYTES).decode() for key in KEYS]
 FILES = ["file/a", "file/b", "file/sub/c"]
 CHUNK_BYTES = 16 * 1024
 CONTENT = "".join(letter * CHUNK_BYTES for letter in "abc")
@@ -200,7 +200,7 @@ async def _(trial):
     return [key for key, value in (await trial.kv.get_many(KEYS)).items() if value]
 
 
-@stream("aio with_copies", KEYS[:5])
+@stream("aio with_copies", KEYS)
 async def _(trial):
     return [key.decode() for key in await trial.kv.with_copies("key/")]
 
@@ -454,6 +454,8 @@ async def http(trial: Trial, line: str, **headers: str) -> AsyncIterator[bytes]:
     serving.add_done_callback(lambda _: connection.pieces.put_nowait(None))
     try:
         while (piece := await connection.pieces.get()) is not None:
+            if connection.answer.status == 304:
+                raise Reported("the long poll timed out, so its client must repeat it")
             if connection.answer.status != 200:
                 report_problem(json.loads(piece))
             yield piece
@@ -645,9 +647,12 @@ async def _(trial):
 # Redis
 
 
-async def redis_reply(reply: Any) -> Any:
+async def redis_reply(client: redis_cluster.Client, *commands: str) -> Any:
+    """Send any commands and return the next reply, for which the gateway may wait out an outage."""
     try:
-        found = await reply
+        if commands:
+            client.send(*commands)
+        found = await client.next(2 * OUTAGE_SECONDS)
     except ConnectionError as error:
         raise Reported(error) from None
     if isinstance(found, redis_cluster.Error):
@@ -659,7 +664,7 @@ async def redis_reply(reply: Any) -> Any:
 @stream("redis HGETALL", FIELDS, command="HGETALL mixed/hash")
 @stream("redis LRANGE", FIELDS, command="LRANGE list 0 -1")
 async def _(trial, command):
-    return await redis_reply(redis_cluster.Client(await trial.gateway()).ask(command))
+    return await redis_reply(redis_cluster.Client(await trial.gateway()), command)
 
 
 @stream("redis SCAN", KEYS, command="SCAN {} MATCH key/*")
@@ -667,7 +672,7 @@ async def _(trial, command):
 async def _(trial, command):
     client, found, cursor = redis_cluster.Client(await trial.gateway()), [], "0"
     while True:
-        cursor, page = await redis_reply(client.ask(command.format(cursor)))
+        cursor, page = await redis_reply(client, command.format(cursor))
         found += page
         if cursor == "0":
             return found
@@ -677,11 +682,11 @@ async def _(trial, command):
 async def _(trial):
     """A subscription that no longer receives messages must lose its connection."""
     client, channel = redis_cluster.Client(await trial.gateway()), f"channel{trial.number}"
-    await redis_reply(client.ask(["SUBSCRIBE", channel]))
+    await redis_reply(client, f"SUBSCRIBE {channel}")
     received = []
     async with running_gateway(trial.world.admin) as gateway:
         for text in ("first", "second"):
             await trial.step()
             await redis_cluster.Client(gateway).ask(["PUBLISH", channel, text])
-            received.append((await redis_reply(client.next(200)))[-1])
+            received.append((await redis_reply(client))[-1])
     return received
