@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import partial
 from itertools import starmap
 from os import PathLike
 from random import Random
@@ -233,6 +233,7 @@ class Clerk:
         self._ttl: dict[str, TtlClient] = {}  # By RPC method.
         self._range_deletes: RangeDeleteEngine | None = None
         self._replica_waits: ReplicaWaits | None = None
+        self._user_lists: UserLists | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
         self._hint_sender: HintSender | None = None
@@ -1873,11 +1874,14 @@ class Clerk:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
         return self._txn[method]
 
-    @cached_property
+    @property
     def _lists(self) -> "UserLists":
-        from shardkv.client.user_keys import UserLists  # Imported on first use.
+        if self._user_lists is None:
+            from shardkv.client.user_keys import UserLists  # Imported on first use.
 
-        return UserLists(self._operations.network, self._routing, self._default_timeout)
+            network = self._operations.network
+            self._user_lists = UserLists(network, self._routing, self._default_timeout)
+        return self._user_lists
 
     def _delete_all(
         self,

@@ -46,6 +46,7 @@ NOT_OFFERED = {
         "start_get_ttl",
         "start_put",
     ),  # for the Redis gateway, which has a client per user
+    *("list_stored", "is_internal", "delete_listed"),  # for gateways, exports and fenced deletes
     "read_locked",  # also for the Redis gateway
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store
