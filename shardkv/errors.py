@@ -272,8 +272,8 @@ class TransactionCount(InvalidArgument):
 class TransactionTooLong(InvalidArgument):
     """The keys and values of the transaction are too large.
 
-    The limit is 16 MiB in total and 960 KiB for one key. It is 960 KiB in total for a fenced
-    transaction, and below feature level 6.
+    The limit is 16 MiB in total and 960 KiB for one key. A fenced transaction may have 1,028 KiB
+    for one key. Below feature level 6, the limit is 960 KiB in total.
 
     Attributes:
         length: The total size in bytes.
