@@ -53,7 +53,7 @@ NOT_OFFERED = {
     # These use the caller's file system.
     *("import_file", "export_file", "list_for_export"),
     # Only the node itself calls these.
-    *("aclose", "close", "closes_with", "check_cluster"),
+    *("aclose", "close", "closes_with", "check_cluster", "stop"),
 }
 """The client methods that restricted users do not get. Every new method must be added either to
 `AuthorizedClerk` or here."""
