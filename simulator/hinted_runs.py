@@ -7,6 +7,7 @@ client also has private keys that only it writes. Meanwhile:
 - Nodes crash and restart, and responses are lost.
 - In some runs, a request stalls during a partition and arrives after it, as with TCP.
 - A leader is cut off right after it acknowledges a write, and the election stalls for seconds.
+- In half of the runs, shards move between the groups.
 - In some runs, sessions expire within seconds, and in some a node is lost permanently.
 
 At the end, all faults are healed, the nodes deliver their hinted writes, and `hinted_checker.py`
@@ -34,13 +35,14 @@ from simulator.knobs import Knobs, applied_knobs
 from simulator.nemesis import Nemesis
 from simulator.node import HINTS, SimNode
 from simulator.observer import InvariantBroken, Observer
+from simulator.operator import Operator
 from simulator.outcome import Outcome, outcome_of
 
 HINTED_HANDOFF: Final = "hinted-handoff"
 """The fault type that selects this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "isolate", "crash", "kill", "pause", "slow-disk",
-    "transfer",
+    "transfer", "changes",
 )  # fmt: skip
 """The fault types that may be injected in addition to the partitions."""
 PREFIX: Final = "cart/"
@@ -49,6 +51,7 @@ PRIVATE_KEYS: Final = 2
 """Keys per client that no other client writes."""
 TIMEOUT_SECONDS: Final = 4.0
 PAUSE_MAX: Final = 0.5
+CHANGE_PAUSE_MAX: Final = 1.5
 SHORT_IDLE_SECONDS: Final = 4.0
 """The session idle timeout in runs that test session expiry."""
 DELIVERED_SECONDS: Final = 30.0
@@ -71,7 +74,13 @@ class HintedRun:
         self._config, self.observer = config, observer
         self._chance = Chance(seed)
         rng = self._rng = self._chance.rng("away")
-        self.faults = tuple(kind for kind in FAULTS if kind in config.faults and rng.random() < 0.5)
+        # Moves have a separate stream, so that a seed without them runs the same either way.
+        streams = {"changes": self._chance.rng("moves")}
+        self.faults = tuple(
+            kind
+            for kind in FAULTS
+            if kind in config.faults and streams.get(kind, rng).random() < 0.5
+        )
         self._sessions_expire = rng.random() < 0.4
         idle_seconds = SHORT_IDLE_SECONDS if self._sessions_expire else SESSION_IDLE_SECONDS
         self.knobs = Knobs(session_idle_seconds=idle_seconds)
@@ -109,7 +118,11 @@ class HintedRun:
         )  # fmt: skip
         running = [self._run_client(number, clerk) for number, (clerk, _) in enumerate(pairs)]
         clients = asyncio.gather(*running)
-        await asyncio.gather(nemesis.inject(seconds), self._run_partitions(seconds))
+        disturbances = [nemesis.inject(seconds), self._run_partitions(seconds)]
+        if "changes" in self.faults:
+            operator = Operator(cluster, admin, ["changes"], chance.rng("changes"))
+            disturbances.append(operator.make_changes(seconds, CHANGE_PAUSE_MAX))
+        await asyncio.gather(*disturbances)
         self._stopping = True
         gone = self._maybe_lose_node()
         await nemesis.heal(None if gone is None else {*cluster.nodes} - {str(gone.name)})

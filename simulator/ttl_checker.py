@@ -423,8 +423,10 @@ class TtlWorkload:
             await clerk.put(key, self._next_value(WITHOUT_TTL), timeout=seconds)
         elif what < 0.8:
             await clerk.expire(key, rng.choice(self._ttls), timeout=seconds)
-        elif what < 0.9:
+        elif what < 0.87:
             await clerk.delete(key, timeout=seconds)
+        elif what < 0.9:
+            await clerk.delete_prefix(key, timeout=seconds)
         else:
             left = await clerk.remaining(key, timeout=seconds)
             assert left is None or 0 <= left <= max(self._ttls)
