@@ -3,17 +3,19 @@
 Each request must be denied exactly if the model in `tests/support/permission_matrix.py` denies it.
 Whatever the response, no row outside the user's write prefixes may change, and the response must
 not contain a key or value from outside the read prefixes. The Redis commands are in
-`tests/shardkv/redis/test_permission_matrix.py`.
+`tests/shardkv/redis/test_redis_permission_matrix.py`.
 """
 
 import json
 from collections.abc import Callable
 from functools import partial
 from itertools import count, product
+from random import Random
 from types import SimpleNamespace
 from typing import NamedTuple, get_args
 from urllib.parse import quote, urlencode
 
+import msgpack
 import pytest
 
 from labrpc.errors import Refused
@@ -38,6 +40,7 @@ from shardkv.protocol import (
 from shardkv.protocol import commands as c
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.command_codec import encode
+from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from shardkv.types import Answer, Code
 from tests.support.http import JSON
 from tests.support.limited_users import SHARDS, shard_of
@@ -710,6 +713,31 @@ def test_no_request_reaches_beyond_the_users_prefixes(endpoint, name, tmp_path):
 @pytest.mark.parametrize("endpoint", ENDPOINTS)
 def test_every_request_is_allowed_exactly_within_the_users_prefixes(endpoint, name, tmp_path):
     run_matrix(tmp_path, ENDPOINTS[endpoint], [name], lambda _, request: request.selections)
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_forged_collection_head_cannot_delete_another_users_segments(is_abandoned, tmp_path):
+    """A range delete follows heads, and over HTTP and gRPC it does so with the node's access."""
+    home = new_home(b"c/big", Random(1))
+    head = MARK + msgpack.packb(("TREE", "hash", home, b"c/big", [], []))
+    rows = {home: b"c/big", segment_key(home, 1): NODE + b"\x90"}
+    deletes = [
+        each
+        for each in HTTP + TYPED + CLIENT
+        if each.need == WRITE and PREFIXES[0] in each.selections
+    ]
+
+    async def scenario(matrix):
+        await matrix.ops.put_many(rows if is_abandoned else rows | {b"c/big": head})
+        for request in deletes:
+            await matrix.ops.put("b/1", head)
+            before = matrix.rows()
+            await request.send(Caller(matrix, USERS["several"]), Keys(prefix="b/"))
+            await settle()
+            assert matrix.changed_since(before) == {"b/1"}, request.name
+
+    assert len(deletes) == 4
+    with_matrix(tmp_path, scenario)
 
 
 def test_matrix_has_every_route_method_and_command_that_names_keys():
