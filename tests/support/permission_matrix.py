@@ -107,7 +107,7 @@ BOUNDED_PREFIXES = [
     for prefix in ("b/1", "a/", "c/")
     for start, end in (("a", "e"), ("", None))
 ]
-"""Prefixes with wider bounds, which must not extend the selection."""
+"""Prefixes with bounds outside them, which must not extend the selection."""
 UNNAMED = ("+w", "a/w", "a0w", "b.w", "b/1w", "b/w", "b0w", "b1w", "c/w", "d/w", "d0w", "~w")
 """Keys around the edges of the prefixes. No request names them, so no denial quotes them."""
 FILE = ".file"

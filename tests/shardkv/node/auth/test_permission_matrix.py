@@ -66,6 +66,13 @@ from tests.support.users import bearer
 STORED = [OWN, *UNNAMED, *[each.key + suffix for each in KEYS for suffix in ("", FILE)]]
 SPANS = PREFIXES + RANGES
 LISTINGS = SPANS + BOUNDED_PREFIXES
+RAW_SPANS = [
+    *PREFIXES,
+    *BOUNDED_PREFIXES,
+    Keys(prefix="c/", start="b/1"),
+    Keys(prefix="", start="b/1"),
+]
+"""The last two start in a writable prefix, which must not authorize them."""
 NUMBERS = count(1)
 UNLEVELED = (kv.Get, c.Mutation, c.Batch, c.HintedWrite, c.DeleteRange, c.OpenSession)
 """The operations that are sent with `kv.KV`. All others are sent with the newest method."""
@@ -556,9 +563,7 @@ NATIVE = [
     *[carried_check(*each) for each in product((c.Commit, c.Prepare), c.CheckKind)],
     Request("Commit", WRITE, KEYS, send_second_part, WRITE),
     *[
-        Request(
-            "DeleteRange", WRITE, PREFIXES + BOUNDED_PREFIXES, partial(send_delete_range, defers)
-        )
+        Request("DeleteRange", WRITE, RAW_SPANS, partial(send_delete_range, defers))
         for defers in (False, True)
     ],
     *[rpc(reads.READ, READ, KEYS, partial(read, is_stale)) for is_stale in (False, True)],
