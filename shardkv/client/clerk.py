@@ -288,10 +288,13 @@ class Clerk:
             await self._close_owner()
         await self.stop()
 
-    async def stop(self) -> None:
+    async def stop(self, failure: ShardKVError | None = None) -> None:
         """Fail pending operations as if they had timed out, and stop the client's tasks.
 
         The resources that own this client stay open.
+
+        Args:
+            failure: Why the client stops, unless the program closed it. Watches raise this error.
         """
         ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
         for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
@@ -299,7 +302,7 @@ class Clerk:
                 await client.close()
         self._operations.stop()
         if self._watches is not None:
-            await self._watches.close()
+            await self._watches.close(failure)
         if self._hint_nodes is not None:
             await self._hint_nodes.close()
         await self._operations.close()

@@ -804,11 +804,18 @@ class Watches:
         self._feeds.append(feed)
         return feed
 
-    async def close(self) -> None:
-        """Close all watches, and wake their consumers."""
+    async def close(self, failure: ShardKVError | None = None) -> None:
+        """Close all watches, and wake their consumers.
+
+        Args:
+            failure: The error to raise to the consumers, if the program did not ask for this.
+        """
         self._closed = True
         for feed in self._feeds:
-            feed.stop()
+            if failure is None:
+                feed.stop()
+            else:
+                feed.fail(failure)
         await asyncio.gather(*[feed.finished() for feed in self._feeds])
         await self._poller.close()
         if self._transport is not None:

@@ -41,7 +41,7 @@ from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
-from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
+from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import GroupServices
 from shardkv.node.compaction import Compactor, compact_embedded
@@ -312,7 +312,8 @@ class _StorageFailureHandler:
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:
-            self._closing.append(self._loop.create_task(self.clerk.stop()))
+            closed = Closed("the store is closed because its storage failed; see the log")
+            self._closing.append(self._loop.create_task(self.clerk.stop(closed)))
 
     async def wait_closed(self) -> None:
         """Wait until the shutdown started by `on_failure` has finished."""

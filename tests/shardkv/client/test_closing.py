@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -126,3 +128,35 @@ def test_closing_ends_a_waiting_loop_but_fails_the_initial_listing(closed):
                     await call(1)
 
     asyncio.run(main())
+
+
+WATCH_ON_A_FAILING_DISK = """
+import asyncio, logging, resource, signal, sys
+import shardkv, shardkv.aio
+
+async def main():
+    async with shardkv.aio.open(sys.argv[1], shards=1) as kv:
+        watch = await kv.watch("quiet/")
+        logging.disable()
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, 1))
+        try:
+            await kv.put("key", "value")
+        except shardkv.ShardKVError as error:
+            print(type(error).__name__)
+        try:
+            async for change in watch:
+                pass
+        except shardkv.Closed as error:
+            print(error)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_watch_raises_if_its_store_closes_because_the_disk_failed(tmp_path):
+    command = [sys.executable, "-c", WATCH_ON_A_FAILING_DISK, str(tmp_path / "store")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+    assert "its storage failed" in done.stdout, done
