@@ -209,22 +209,33 @@ class CallGenerator:
             return self._native(NATIVE, "expire", key, rng.choice([None, *[self._seconds()] * 4]))
         return rng.choice(self._native_calls(key))
 
-    def _range_call(self, user: str = "") -> Call:
-        """List, count or delete a prefix, or a range that may be open or empty."""
+    def _range_call(self, user: str = "", key: str = "") -> Call:
+        """List, count or delete a prefix, or a range that may be open or empty.
+
+        If a key is given, the range probably contains it.
+        """
         rng, user = self._rng, user or self._rng.choice(list(self._users))
         granted = [*self._users[user].reads, *self._users[user].writes]
+        granted = [prefix for prefix in granted if key.startswith(prefix)] or granted
         within = Range.of_prefix(rng.choice(granted) if granted and rng.random() < 0.75 else "")
         is_delete = "prefix_deletes" in self._on and rng.random() < 0.6
         if rng.random() < 0.3:
-            prefix = rng.choice([each for each in PREFIXES if within.holds(each)])
+            prefixes = [each for each in PREFIXES if within.holds(each)]
+            prefix = rng.choice(
+                [each for each in prefixes if key and key.startswith(each)] or prefixes
+            )
             if is_delete or rng.random() < 0.5 or _shows_segments(prefix):
                 return self._native(NO_VIEW, "delete_prefix", prefix, not is_delete, user=user)
             arguments = prefix, rng.random() < 0.5, self._consistency()
             return self._native(NO_VIEW, "scan", *arguments, user=user)
-        start, end = sorted(rng.choices([each for each in BOUNDS if within.holds(each)], k=2))
+        inside = [each for each in BOUNDS if within.holds(each)]
+        start, end = sorted(rng.choices(inside, k=2))
+        if key and within.holds(key):
+            start = rng.choice([each for each in inside if each <= key][-3:])
+            end = rng.choice([each for each in inside if each > key][:9] or [key])
         bounds = rng.choices(
             [(start, end), (start, within.end), (within.start, end), (start, None), (end, start)],
-            [4, 3, 2, 1, 0.5],
+            [4, 3, 2, 2, 0.5],
         )[0]
         if is_delete or rng.random() < 0.5 or _shows_segments(Range(*bounds).prefix):
             return self._native(NO_VIEW, "delete_range", *bounds, not is_delete, user=user)

@@ -4,6 +4,11 @@ import asyncio
 from math import inf
 from typing import Any, Final
 
+from shardkv.protocol.commands import Batch, Commit, Mutation, Prepare
+from shardkv.protocol.kv import Proposal, decode_frame
+from shardkv.server.authorization import FRAME_METHODS
+from tests.robustness.steps import StallPoint
+
 SETTLE_SECONDS: Final = 0.01
 """Time for the requests that have passed a gate to be answered."""
 IDLE_SECONDS: Final = 0.1
@@ -19,6 +24,7 @@ class Gate:
 
     def __init__(self) -> None:
         self._passes = inf
+        self._counted = "request"
         self._seconds = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._held: list[asyncio.Future[None]] = []
@@ -29,9 +35,12 @@ class Gate:
     def is_holding(self) -> bool:
         return bool(self._held)
 
-    async def enter(self) -> None:
+    async def enter(self, method: str = "", body: bytes = b"") -> None:
         """Return when the caller may send a request."""
+        if self._counted != "request" and not _has_command(method, body, self._counted):
+            return
         while self._passes < 1:
+            self._counted = "request"
             loop = asyncio.get_running_loop()
             self._timer = self._timer or loop.call_later(self._seconds, self.open)
             self._held.append(loop.create_future())
@@ -39,8 +48,8 @@ class Gate:
             await self._held[-1]
         self._passes -= 1
 
-    def close_after(self, requests: float, seconds: float) -> None:
-        self._passes, self._seconds = requests, seconds
+    def close_after(self, requests: float, seconds: float, counted: str = "request") -> None:
+        self._passes, self._seconds, self._counted = requests, seconds, counted
         self._arrived.clear()
         held, self._held = self._held, []
         for waiter in held:
@@ -53,10 +62,10 @@ class Gate:
         self._timer = self._work = None
         self.close_after(inf, 0.0)
 
-    async def hold(self, work: "asyncio.Future[Any]", requests: int, seconds: float) -> None:
-        """Close after some requests, and wait until one is held or the work has finished."""
+    async def hold(self, work: "asyncio.Future[Any]", point: StallPoint, seconds: float) -> None:
+        """Close at a point, and wait until a request is held or the work has finished."""
         self._work = work
-        self.close_after(requests, seconds)
+        self.close_after(point.passed, seconds, point.kind)
         await self._wait(work, None)
 
     async def advance(self, requests: int) -> None:
@@ -72,6 +81,18 @@ class Gate:
         await asyncio.sleep(SETTLE_SECONDS)
 
 
+def _has_command(method: str, body: bytes, kind: str) -> bool:
+    operations = decode_frame(body, method).operations if method in FRAME_METHODS else ()
+    return any(_kind(each.command) == kind for each in operations if isinstance(each, Proposal))
+
+
+def _kind(command: object) -> str:
+    if isinstance(command, Commit):  # A single write with a TTL is sent as a transaction.
+        size = sum(len(part.checks) + len(part.writes) for part in command.parts)
+        return "write" if size == 1 else "commit"
+    return {Mutation: "write", Batch: "commit", Prepare: "commit"}.get(type(command), "")
+
+
 class GatedTransport:
     """A transport for a client, whose calls pass through a gate."""
 
@@ -79,5 +100,5 @@ class GatedTransport:
         self._transport, self._gate = transport, gate
 
     async def call(self, to: str, method: str, body: bytes, *, timeout: float) -> bytes:
-        await self._gate.enter()
+        await self._gate.enter(method, body)
         return await self._transport.call(to, method, body, timeout=timeout)

@@ -1,8 +1,9 @@
 """Generates a random plan from a seed.
 
 Each seed enables a random subset of the features (swarm testing), so that some runs do little else
-than combine two of them. The generator runs the model on the side, only to choose calls that fit
-what their key probably holds.
+than combine two of them. Most seeds also have a focus, which enables the features that a rare
+situation needs and sets it up often. The generator runs the model on the side, only to choose calls
+that fit what their key probably holds.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -48,6 +49,18 @@ _PROBABILITIES: Final = {
     **dict.fromkeys(("restart_cluster", "install_snapshot", "change_feeds", "scripts"), 0.25),
 }
 """How often a feature is enabled, if not for half of the seeds. The rare ones take long to run."""
+_FOCUSES: Final = {
+    "uploads": ("stalls", "files", "collect_files"),
+    "segments": ("stalls", "redis0", "redis1", "list", "tiny_segments", "sweep", "exports"),
+    "exports": ("stalls", "redis0", "set", "tiny_segments", "exports", "files", "ttl"),
+    "moves": ("stalls", "move_shard", "prefix_deletes", "ttl"),
+    "expiry": ("stalls", "ttl"),
+    "permissions": ("users", "prefix_deletes", "http", "grpc"),
+    "ranges": ("prefix_deletes", "redis0", "hash", "tiny_segments", "files", "locks", "siblings"),
+}
+"""The features of each focus."""
+Choice = tuple[float, Callable[[], Iterable[Step | Stall]]]
+"""A weight, and a function that makes steps."""
 
 
 def generate(
@@ -56,7 +69,9 @@ def generate(
     """Return a plan with `length` random choices, each of which makes one step or a few."""
     rng = Random(f"plan/{seed}")
     chosen = {name for name in FEATURES if rng.random() < _PROBABILITIES.get(name, 0.5)}
-    features = frozenset(chosen.intersection(allowed).union(required))
+    possible = [name for name, needed in _FOCUSES.items() if {*needed} <= {*allowed}]
+    focus = rng.choice([*possible, "", "", ""])
+    features = frozenset(chosen.intersection(allowed).union(required, _FOCUSES.get(focus, ())))
     restricted = ("ann", "ben", "cat") * ("users" in features)
     users = ADMIN_ONLY | {name: Permissions(_grants(rng), _grants(rng)) for name in restricted}
     generator = Generator(rng, features, users)
@@ -68,7 +83,7 @@ def generate(
     for step in steps:
         generator.note(step)
     for _ in range(length):
-        steps += generator.steps()
+        steps += generator.steps(focus)
     return Plan(seed, features, tuple(steps), users)
 
 
@@ -86,21 +101,23 @@ class Generator(StallGenerator):
         self._vigilance = rng.choice([0.1, 0.5, 0.9])
         """How often a step is followed by reads of its keys, which find a wrong TTL or value."""
 
-    def steps(self) -> list[Step | Stall]:
+    def steps(self, focus: str) -> list[Step | Stall]:
         """Return the next step, or a few that belong together."""
-        choices: list[tuple[float, Callable[[], Iterable[Step | Stall]]]] = [
-            (10, lambda: [Step.of(self._call(self._key()))]),
+        choices: list[Choice] = [
+            (9, lambda: [Step.of(self._call(self._key()))]),
             (2, self._read_back),
             (1.5 * ("ttl" in self._on), self._sleep),
             (5 * ("concurrency" in self._on), self._concurrent),
             (1.8, self._bulk),
             (1.2, self._ranges),
-            (1.6 * ("stalls" in self._on), self._stalled_call),
-            (1.0 * ("stalls" in self._on), self._stalled_job),
+            (0.6 * ("users" in self._on), self._as_one_user),
+            (1.5 * ("stalls" in self._on), self._stalled_call),
+            (0.6 * ("stalls" in self._on), self._stalled_job),
             (1.2, self._interrupted),
             (0.6 * bool(self._gateways), self._relocation),
             (1, self._maintenance),
         ]
+        choices += self._focused_choices(focus)
         weights, makers = zip(*choices, strict=True)
         steps = [self.note(step) for step in self._rng.choices(makers, weights)[0]()]
         if steps and self._rng.random() < self._vigilance:
@@ -109,6 +126,19 @@ class Generator(StallGenerator):
             for key in dict.fromkeys(keys or self._keys):
                 steps += self._inspect(key)
         return steps
+
+    def _focused_choices(self, focus: str) -> list[Choice]:
+        call, job = self._stalled_call, self._stalled_job
+        choices: dict[str, list[Choice]] = {
+            "uploads": [(4, lambda: call("write_file", "write_file", "write_file", "read_file"))],
+            "segments": [(8, lambda: call("redis", "redis", "import_")), (2, lambda: job("sweep"))],
+            "exports": [(10, lambda: call("export"))],
+            "moves": [(8, lambda: job("move_shard"))],
+            "expiry": [(8, lambda: call("transaction")), (2, lambda: job("expire_keys"))],
+            "permissions": [(10, self._as_one_user)],
+            "ranges": [(8, self._ranges)],
+        }
+        return choices.get(focus, [])
 
     def _inspect(self, key: str) -> list[Step]:
         entry = self._guess.entries.get(key)
@@ -147,6 +177,22 @@ class Generator(StallGenerator):
         step = Step(tuple((round(delay, 5), action) for delay, action in actions))
         yield step
         yield from self._read_back(key)
+
+    def _as_one_user(self) -> Iterable[Step]:
+        """Let a restricted user try several ways to change existing keys. Denials cost little."""
+        rng, keys = self._rng, self._some_keys(self._key())
+        user = rng.choice([name for name in self._users if name != "admin"])
+        for _ in range(5):
+            key = rng.choice(keys)
+            if key not in self._guess.entries:
+                yield Step.of(Call("python", "admin", "put", (key, self._value(), None, None)))
+            writes = self._writes(rng.sample(keys, len(keys)), ("put", "delete"))
+            calls = [
+                *[self._range_call(user, key)] * 3,
+                self._native(NO_VIEW, "txn", (), writes, user=user),
+                rng.choice(self._native_calls(key))._replace(user=user),
+            ]
+            yield Step.of(rng.choice(calls))
 
     def _ranges(self) -> Iterable[Step]:
         """Use a few ranges as any user, and read back what a delete must have left alone."""

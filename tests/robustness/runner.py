@@ -30,13 +30,8 @@ DISRUPTIONS: Final = {
 }
 """Actions that postpone expiry, and how much they may add to a TTL beyond their own duration."""
 _POSTPONING_JOBS: Final = frozenset({"move_shard", "expire_keys"})
-_COLLECTED: Final = {
-    "write_file": ("collect_files", Error("file-not-written")),
-    "read_file": ("collect_files", Error("file-replaced")),
-    "export": ("collect_files", Error("file-replaced")),
-    "import_": ("sweep", Error("unavailable")),
-}
-"""The collector that may delete what a stalled call is using, and the error that the call gets."""
+_COLLECTED: Final = frozenset({"write_file", "read_file", "export", "import_"})
+"""The calls that fail if a collector deletes their chunks or segments while they are stalled."""
 
 
 class Deployment(Protocol):
@@ -129,7 +124,7 @@ class Runner:
         if not self._is_possible(call):
             return
         task = asyncio.create_task(self._perform_step(Step.of(call)))
-        await gate.hold(task, stall.rpcs, STALL_SECONDS_MAX)
+        await gate.hold(task, stall.point, STALL_SECONDS_MAX)
         if task.done():
             gate.open()
             self._check(task.result())
@@ -144,9 +139,13 @@ class Runner:
             await asyncio.sleep(1)  # Its last requests are still in flight.
             outcome = outcome._replace(ended=self._time())
 
-        collector, error = _COLLECTED.get(call.op, ("", None))
-        has_collected = any(collector in each.names for each in meanwhile)
-        was_collected = has_collected and outcome.result == error
+        # The file collector runs in the background, and leaves everything alone for a second.
+        is_swept = call.op == "import_" and any("sweep" in each.names for each in meanwhile)
+        was_collected = (
+            call.op in _COLLECTED
+            and outcome.result == Error("unavailable")
+            and (is_swept or outcome.ended - outcome.began > 1)
+        )
         if was_collected and call.op == "import_":
             outcome = outcome._replace(result=UNKNOWN)
         may_have_effect = not was_collected or call.op == "import_"

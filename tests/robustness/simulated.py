@@ -47,7 +47,7 @@ from simulator.cluster import SimCluster, SimNode
 from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
 from tests.robustness.gates import Gate, GatedTransport
 from tests.robustness.model import Error
-from tests.robustness.steps import KEYS, Call, Plan
+from tests.robustness.steps import KEYS, Call, Plan, StallPoint
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
 from tests.support.http import SimFront, silent
@@ -75,7 +75,7 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
         patch.setattr(asyncio, "create_subprocess_exec", BlockingProcess.create)  # For Lua.
         if "tiny_segments" in plan.features:
             use_tiny_segments(patch, inline_bytes=rng.choice([30, 200]))
-            patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([2, 32]))
+            patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([1, 2, 32]))
             patch.setattr(committer, "DROPPED_MAX", rng.choice([1, 64]))
             # A collection that keeps its segments in a rename needs permission for its old name.
             if "users" not in plan.features and rng.random() < 0.7:
@@ -88,6 +88,8 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
             patch.setattr(import_export, "BATCH_ROWS", rng.choice([1, 3]))
             patch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
             patch.setattr(range_delete, "STEP_KEYS", 2)
+        if rng.random() < 0.5:  # A move takes several requests before it freezes the shard.
+            patch.setattr(migration_driver, "CHUNK_BYTES_MAX", 1000)
         if "sweep" in plan.features:
             patch.setattr(segment_gc, "SWEEP_SECONDS", 2.0)
             patch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)
@@ -127,7 +129,9 @@ class SimulatedDeployment:
 
         async def call_peer_later(*args: Any, **options: Any) -> Any:
             await self.gates["move_shard"].enter()
-            return await call_peer(*args, **options)
+            reply = await call_peer(*args, **options)
+            await self.gates["move_shard"].enter()  # The source may have frozen the shard by now.
+            return reply
 
         async def propose_later(expirer: KeyExpirer, shards: Any, limit: int) -> bool:
             if limit:  # Otherwise, a client or a migration is waiting for this entry.
@@ -303,15 +307,15 @@ class SimulatedDeployment:
     async def _sweep(self) -> None:
         await segment_gc.sweep(self._clerk("admin", "sweep"), b"{")
 
-    async def stall(self, job: str, rpcs: int, key: str) -> None:
-        """Start a background job, and return when it has sent `rpcs` requests and is held."""
+    async def stall(self, job: str, point: StallPoint, key: str) -> None:
+        """Start a background job, and return when it is held or has finished."""
         await self.resume(job)
         if job == "expire_keys":  # It has nothing to propose until a key is due.
-            self.gates[job].close_after(rpcs, HOLD_SECONDS[job])
+            self.gates[job].close_after(point.passed, HOLD_SECONDS[job])
             return
         start = {"move_shard": partial(self._move_shard, key), "sweep": self._sweep}
         self._jobs[job] = asyncio.create_task(start.get(job, self.collect_files)())
-        await self.gates[job].hold(self._jobs[job], rpcs, HOLD_SECONDS[job])
+        await self.gates[job].hold(self._jobs[job], point, HOLD_SECONDS[job])
 
     async def advance(self, job: str, rpcs: int) -> None:
         """Let a stalled job or call send some more requests."""
@@ -324,7 +328,7 @@ class SimulatedDeployment:
             await self._jobs.pop(job)
 
     async def collect_files(self) -> None:
-        await asyncio.sleep(6)  # The collectors of the leaders go through all their stages.
+        await asyncio.sleep(5)  # The collectors of the leaders go through all their stages.
 
     async def compact(self) -> None:
         await asyncio.gather(*[node.flush() for node in self.cluster.nodes.values()])

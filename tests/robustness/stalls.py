@@ -4,10 +4,21 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.robustness.calls import FORMATS, NO_VIEW, CallGenerator, may_overlap, read_all
-from tests.robustness.steps import Call, Event, Stall, Step
+from tests.robustness.steps import Call, Event, Stall, StallPoint, Step
 
-_RPCS_MAX: Final = {"write_file": 9, "import_": 14, "export": 9, "read_file": 4}
-"""Roughly how many RPCs a call sends before its last one, if that is not about five."""
+_PASSED_MAX: Final = {
+    "write_file": {"request": 9, "commit": 0},
+    "read_file": {"request": 3},
+    "import_": {"request": 14, "write": 8, "commit": 0},
+    "export": {"request": 5},
+    "redis": {"request": 4, "commit": 0},
+    "txn": {"request": 5, "commit": 1},
+    "move_shard": {"request": 3},
+    "sweep": {"request": 12, "write": 1},
+    "collect_files": {"request": 7, "write": 1},
+    "expire_keys": {"request": 0},
+}
+"""Roughly how many RPCs of each kind a call or job sends before its last one."""
 
 
 class StallGenerator(CallGenerator):
@@ -34,28 +45,41 @@ class StallGenerator(CallGenerator):
         rng, entry = self._rng, self._guess.entries.get(key)
         kind = entry.kind if entry else rng.choice(self._kinds)
         makers = [
-            *[lambda: self._call(key)] * 4,
+            *[lambda: self._call(key)] * 3,
             lambda: self._call(self._key()),
             lambda: self._large_write(key, kind, replaces=False),
             lambda: self._large_write(key, kind, replaces=True),
             lambda: next(self._fill(key)).actions[0][1],
             lambda: self._write_at_level(key),
+            lambda: self._native(NO_VIEW, "txn", (), self._writes(self._some_keys(key), ["put"])),
+            lambda: self._native(NO_VIEW, "expire", key, self._seconds()),
         ]
         call = rng.choice(makers)()
         assert isinstance(call, Call)
         return call
 
+    def _point(self, name: str) -> StallPoint:
+        kind, passed_max = self._rng.choice([*_PASSED_MAX.get(name, {"request": 4}).items()])
+        return StallPoint(kind, self._rng.randint(0, passed_max))
+
     # Stalled calls
 
-    def _stalled_call(self) -> Iterator[Step | Stall]:
+    def _stalled_call(self, *wanted: str) -> Iterator[Step | Stall]:
+        """Stall a call of one of the wanted kinds, or of any kind."""
         rng, key = self._rng, self._key()
         subjects = ["range", "transaction"] + ["redis"] * 2 * bool(self._gateways)
         subjects += ["export", "export", "import_"] * ("exports" in self._on)
         subjects += ["write_file", "write_file", "read_file"] * ("files" in self._on)
-        subject = rng.choice(subjects)
-        if subject == "read_file" or rng.random() < 0.7:
-            yield from self._fill(key, "file" if subject == "read_file" else "")
-        prefix = rng.choice([key, key[:4], key[:4], ""])
+        subject = rng.choice([each for each in wanted if each in subjects] or subjects)
+        if subject == "read_file":
+            yield from self._fill(key, "file")
+        elif subject in ("redis", "import_") and rng.random() < 0.8:
+            yield from self._fill(key, rng.choice(self._kinds[1:] or ["string"]))
+        elif rng.random() < (0.3 if subject == "write_file" else 0.85):
+            yield from self._fill(key)
+        if "ttl" in self._on and rng.random() < (0.7 if subject == "transaction" else 0.3):
+            yield Step.of(Call("python", "admin", "expire", (key, self._seconds())))
+        prefix = rng.choice([key, key, key[:4], key[:4], ""])
         arguments = prefix, rng.choice(["native", "native", rng.choice(FORMATS)]), True
         export = Call("python", "admin", "export", arguments)
         import_ = Call("python", "admin", "import_", ("",))
@@ -65,16 +89,21 @@ class StallGenerator(CallGenerator):
         call = call._replace(via="python2") if call.via == "python" else call
 
         meanwhile: list[Step] = []
-        for _ in range(rng.choice([1, 1, 2, 3])):
+        for _ in range(
+            rng.choice([0, 1, 2] if subject in ("write_file", "import_") else [1, 2, 3])
+        ):
             meanwhile += [Step.of(Event("advance", (call.process, 1)))] * bool(meanwhile)
             meanwhile.append(self.note(Step.of(self._during(call, key))))
-        jobs = self._collectors(call) if rng.random() < 0.5 else []
+        jobs = (
+            self._collectors(call) if rng.random() < (0.2 if subject == "export" else 0.8) else []
+        )
         job = rng.choice(jobs) if jobs else ""
-        is_race = bool(job) and rng.random() < 0.5  # The collector stalls too, and finishes last.
+        is_race = bool(job) and rng.random() < 0.4  # The collector stalls too, and finishes last.
         if job:
             event = self._stall_event(job, key) if is_race else Event(job)
-            meanwhile.insert(rng.choice([0, len(meanwhile)]), Step.of(event))
-        yield Stall(call, rng.randint(0, _RPCS_MAX.get(call.op, 5)), tuple(meanwhile))
+            is_first = subject not in ("read_file", "export") and rng.random() < 0.8
+            meanwhile.insert(0 if is_first else len(meanwhile), Step.of(event))
+        yield Stall(call, self._point(call.op), tuple(meanwhile))
 
         if is_race:
             yield Step.of(Event("resume", (job,)))
@@ -85,7 +114,7 @@ class StallGenerator(CallGenerator):
     def _long_call(self, subject: str, key: str) -> Call:
         while True:
             if subject == "range":
-                call = self._range_call("admin")
+                call = self._range_call("admin", key)
             elif subject == "transaction":
                 call = self._native(NO_VIEW, "txn", *self._transaction(key))
             elif subject == "read_file":
@@ -96,26 +125,33 @@ class StallGenerator(CallGenerator):
                 kind = self._kind(key)
                 read, write = self._redis(read_all(key, kind)), self._redis(self._command(key))
                 grow = self._large_write(key, kind, replaces=self._rng.random() < 0.3)
-                call = self._rng.choice([read, write, write, grow, grow])
+                call = self._rng.choice([read, write, grow, grow])
             if may_overlap([call]) and call.op != "put":
                 return call
 
     def _collectors(self, call: Call) -> list[str]:
         """Return the enabled collectors that could take what a call has written or is reading."""
-        is_bulk = call.op in ("export", "import_")
-        names = ["collect_files"] * (is_bulk or call.op.endswith("file"))
-        names += ["sweep"] * (is_bulk or call.op == "redis")
+        names = ["collect_files"] * (call.op in ("export", "write_file", "read_file"))
+        names += ["sweep"] * (call.op in ("export", "import_", "redis"))
         return [name for name in names if name in self._on]
 
     def _during(self, stalled: Call, key: str) -> Call | Event:
         rng = self._rng
         if "move_shard" in self._on and rng.random() < 0.08:
             return Event("move_shard", (key,))
-        if "ttl" in self._on and rng.random() < 0.08:
+        entry = self._guess.entries.get(key)
+        if (
+            entry
+            and entry.deadline
+            and entry.deadline.latest < self._now + 1
+            and rng.random() < 0.7
+        ):
+            return Event("sleep", (round(max(entry.deadline.latest - self._now, 0) + 0.35, 3),))
+        if "ttl" in self._on and rng.random() < 0.05:
             return Event("sleep", (rng.choice(self._short_ttls) + 0.3,))
         while True:
             is_range = stalled.keys is not None and rng.random() < 0.1
-            call = self._range_call() if is_range else self._disturbance(key)
+            call = self._range_call(key=key) if is_range else self._disturbance(key)
             if call.via == stalled.via and call.via.startswith("redis"):
                 call = call._replace(via="redis1" if call.via == "redis0" else "redis0")
             is_checkable = call.op != "renew" and may_overlap([stalled, call])
@@ -125,17 +161,16 @@ class StallGenerator(CallGenerator):
     # Stalled background jobs
 
     def _stall_event(self, job: str, key: str) -> Event:
-        rpcs_max = {"move_shard": 2, "sweep": 12, "collect_files": 7, "expire_keys": 0}[job]
-        return Event("stall", (job, self._rng.randint(0, rpcs_max), key))
+        return Event("stall", (job, self._point(job), key))
 
-    def _stalled_job(self) -> Iterator[Step]:
+    def _stalled_job(self, *wanted: str) -> Iterator[Step]:
         """Run a move or a collector one request at a time, with calls between the requests."""
         rng, key = self._rng, self._key()
         names = ("move_shard", "move_shard", "move_shard", "sweep", "sweep", "collect_files")
         jobs = [name for name in names if name in self._on] + ["expire_keys"] * ("ttl" in self._on)
         if not jobs:
             return
-        job = rng.choice(jobs)
+        job = rng.choice([each for each in wanted if each in jobs] or jobs)
         if job == "expire_keys":
             yield Step.of(self._stall_event(job, key))
             yield Step.of(Call("python", "admin", "expire", (key, 0.05)))
@@ -149,10 +184,10 @@ class StallGenerator(CallGenerator):
             if job == "move_shard" and choice < 0.25:
                 yield Step.of(self._write_at_level(key))
             else:
-                yield Step.of(self._range_call() if choice > 0.9 else self._disturbance(key))
+                yield Step.of(self._range_call(key=key) if choice > 0.8 else self._disturbance(key))
             if rng.random() < 0.3:
                 yield Step.of(self._native(NO_VIEW, "get", key, self._consistency()))
-            if rng.random() < 0.6:
+            if rng.random() < (0.25 if job == "move_shard" else 0.6):
                 yield Step.of(Event("advance", (job, 1)))
         yield Step.of(Event("resume", (job,)))
         yield from self._read_back(key)

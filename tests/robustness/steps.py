@@ -118,20 +118,32 @@ class Step:
         return "concurrently:" + "".join(lines)
 
 
+class StallPoint(NamedTuple):
+    """The first RPC that is held. Counting only one kind makes late points easy to hit."""
+
+    kind: str
+    """`request` for any RPC, `write` for a single write, or `commit` for a transaction."""
+    passed: int
+    """The number of RPCs of that kind that are sent before it."""
+
+    def __repr__(self) -> str:
+        return f"{self.kind} {self.passed + 1}"
+
+
 @dataclass(frozen=True)
 class Stall:
-    """A call whose process sends only `rpcs` requests, and the rest after some other steps.
+    """A call whose process stops sending RPCs at some point, until some other steps have run.
 
     Those steps use other processes, and an `advance` event among them lets more requests pass.
     """
 
     call: Call
-    rpcs: int
+    point: StallPoint
     meanwhile: tuple[Step, ...]
 
     def __str__(self) -> str:
         lines = [f"\n    {step}" for step in self.meanwhile]
-        return f"{self.call}, stalled after {self.rpcs} RPCs during:" + "".join(lines)
+        return f"{self.call}, stalled before {self.point} during:" + "".join(lines)
 
 
 class Plan(NamedTuple):

@@ -4,7 +4,7 @@ import pytest
 
 from tests.robustness.campaign import Result, run_seed, shrink
 from tests.robustness.generator import generate
-from tests.robustness.steps import Call, Event, Plan, Stall, Step
+from tests.robustness.steps import Call, Event, Plan, Stall, StallPoint, Step
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.patches
@@ -33,9 +33,10 @@ def test_shrinking_keeps_only_the_steps_and_actions_that_a_failure_needs() -> No
 
     noise = generate(1, 20).steps
     concurrent = Step(((0.0, Event("other")), (0.1, second)))
-    stall = Stall(second, 1, (Step.of(Event("other")), Step.of(first)))
+    point = StallPoint("request", 1)
+    stall = Stall(second, point, (Step.of(Event("other")), Step.of(first)))
     plan = Plan(1, frozenset(), (*noise, stall, *noise, concurrent))
 
     shrunk = shrink(attempt(plan), attempt=attempt)
 
-    assert shrunk.plan.steps == (Stall(second, 1, (Step.of(first),)), Step(((0.1, second),)))
+    assert shrunk.plan.steps == (Stall(second, point, (Step.of(first),)), Step(((0.1, second),)))
