@@ -90,7 +90,7 @@ def _kind(command: object) -> str:
     if isinstance(command, Commit):  # A single write with a TTL is sent as a transaction.
         size = sum(len(part.checks) + len(part.writes) for part in command.parts)
         return "write" if size == 1 else "commit"
-    return {Mutation: "write", Batch: "commit", Prepare: "commit"}.get(type(command), "")
+    return {Mutation: "write", Batch: "write", Prepare: "commit"}.get(type(command), "")
 
 
 class GatedTransport:

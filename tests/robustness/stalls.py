@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.robustness.calls import FORMATS, NO_VIEW, CallGenerator, may_overlap, read_all
-from tests.robustness.steps import Call, Event, Stall, StallPoint, Step
+from tests.robustness.steps import KEYS, Call, Event, Stall, StallPoint, Step
 
 _PASSED_MAX: Final = {
-    "write_file": {"request": 9, "commit": 0},
+    "write_file": {"request": 9, "write": 3, "commit": 0},
     "read_file": {"request": 3},
     "import_": {"request": 14, "write": 8, "commit": 0},
-    "export": {"request": 5},
+    "export": {"request": 4},
     "redis": {"request": 4, "commit": 0},
     "txn": {"request": 5, "commit": 1},
     "move_shard": {"request": 3},
@@ -71,18 +71,22 @@ class StallGenerator(CallGenerator):
         subjects += ["export", "export", "import_"] * ("exports" in self._on)
         subjects += ["write_file", "write_file", "read_file"] * ("files" in self._on)
         subject = rng.choice([each for each in wanted if each in subjects] or subjects)
-        if subject == "read_file":
+        is_file = subject == "export" and "files" in self._on and rng.random() < 0.3
+        if subject == "read_file" or is_file:
             yield from self._fill(key, "file")
         elif subject in ("redis", "import_") and rng.random() < 0.8:
             yield from self._fill(key, rng.choice(self._kinds[1:] or ["string"]))
         elif rng.random() < (0.3 if subject == "write_file" else 0.85):
             yield from self._fill(key)
-        if "ttl" in self._on and rng.random() < (0.7 if subject == "transaction" else 0.3):
+        if "ttl" in self._on and subject == "transaction" and rng.random() < 0.7:
+            yield Step.of(Call("python", "admin", "put", (key, "1", 0.1, None)))
+        elif "ttl" in self._on and not is_file and rng.random() < 0.3:
             yield Step.of(Call("python", "admin", "expire", (key, self._seconds())))
         prefix = rng.choice([key, key, key[:4], key[:4], ""])
         arguments = prefix, rng.choice(["native", "native", rng.choice(FORMATS)]), True
         export = Call("python", "admin", "export", arguments)
         import_ = Call("python", "admin", "import_", ("",))
+        listed = self._guess.entries.get(key) if subject in ("export", "import_") else None
         if subject == "import_":
             yield Step.of(export)
         call = {"export": export, "import_": import_}.get(subject) or self._long_call(subject, key)
@@ -109,6 +113,8 @@ class StallGenerator(CallGenerator):
             yield Step.of(Event("resume", (job,)))
         if subject == "export":
             yield Step.of(import_)
+        if listed is not None and listed.kind != "file":  # The guess ignores imports.
+            yield Step.of(self._redis(read_all(key, listed.kind), user="admin"))
         yield from self._read_back(key)
 
     def _long_call(self, subject: str, key: str) -> Call:
@@ -116,7 +122,10 @@ class StallGenerator(CallGenerator):
             if subject == "range":
                 call = self._range_call("admin", key)
             elif subject == "transaction":
-                call = self._native(NO_VIEW, "txn", *self._transaction(key))
+                keys = list(dict.fromkeys([key, *self._rng.sample(KEYS, 2)]))  # In both groups.
+                spread = (), self._writes(keys, ("put", "add"))
+                arguments = self._rng.choice([spread, spread, self._transaction(key)])
+                call = self._native(NO_VIEW, "txn", *arguments)
             elif subject == "read_file":
                 call = self._native(NO_VIEW, "read_file", key)
             elif subject == "write_file":

@@ -207,6 +207,45 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ),
         (*MOVES, "ttl"),
     ),
+    # The generator was tuned on the bugs above, and not on these.
+    "the sweep does not read the head again": (
+        Edit(
+            "shardkv.redis.segment_gc",
+            "await _unreferenced_keys(kv, home, owner, [home, *suspects])",
+            "[*suspects, *await _unreferenced_keys(kv, home, owner, [home])]",
+        ),
+        (*LARGE, "sweep"),
+    ),
+    "a range delete removes a key that a transaction has locked": (
+        Edit(
+            "shardkv.statemachine.range_delete",
+            "resume = min(locked) if locked else None",
+            "resume, txns = None, type('NoLocks', (), {'parts': ()})",
+        ),
+        ("prefix_deletes", "stalls"),
+    ),
+    "a listing of a range over HTTP or gRPC is authorized by its start": (
+        Edit(
+            AUTHORIZED_STORE,
+            'select(prefix, options.get("start"), options.get("end")).scope',
+            'options.get("start") or prefix',
+        ),
+        ("users", "http"),
+    ),
+    "a move misses a new session": (
+        Edit(
+            STORE_MACHINE, "sessions.open(self._track_changes(held, rows))", "sessions.open(rows)"
+        ),
+        MOVES,
+    ),
+    "an export gives the listed value the TTL of a later one": (
+        Edit(
+            "shardkv.client.import_export",
+            "ttl_result.version == row.version",
+            "ttl_result.version",
+        ),
+        ("exports", "ttl", "stalls"),
+    ),
 }
 
 
