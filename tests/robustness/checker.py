@@ -65,10 +65,13 @@ class Checker:
     def delay_expiry(self, now: float, seconds: float, *, clock_jumped: bool = False) -> None:
         """Allow for a disruption that ended at `now` and stopped TTLs for up to `seconds`."""
         self._postponed_until = now + GRACE_SECONDS
+        self.shift_deadlines(-CLOCK_JUMP_SECONDS * clock_jumped, seconds)
+
+    def shift_deadlines(self, earliest: float, latest: float) -> None:
         for store in self.states:
             for key, entry in store.entries.items():
                 if entry.deadline is not None:
-                    deadline = entry.deadline.shifted(-CLOCK_JUMP_SECONDS * clock_jumped, seconds)
+                    deadline = entry.deadline.shifted(earliest, latest)
                     store.entries[key] = entry._replace(deadline=deadline)
 
     def check(self, outcomes: Sequence[Outcome]) -> None:

@@ -64,6 +64,7 @@ class _Performed(NamedTuple):
 
     outcomes: list[Outcome]
     names: set[str]
+    began: float
     ended: float
     delays: list[float]
     held: set[str]
@@ -119,49 +120,47 @@ class Runner:
         self._check(await self._perform_step(step))
 
     async def _run_stall(self, stall: Stall) -> None:
-        """Run all steps first, because the model needs the stalled call's result to check them."""
+        """Run the steps first, because the model needs the stalled call's result to check them."""
         call, gate = stall.call, self._deployment.gates[stall.call.process]
         if not self._is_possible(call):
             return
         task = asyncio.create_task(self._perform_step(Step.of(call)))
         await gate.hold(task, stall.point, STALL_SECONDS_MAX)
-        if task.done():
-            gate.open()
-            self._check(task.result())
-            for step in stall.meanwhile:
-                await self._run_step(step)
-            return
-        meanwhile = [await self._perform_step(step) for step in stall.meanwhile]
+        meanwhile, rest = [], list(stall.meanwhile)
+        # A transaction returns before it releases its locks, so later steps can still meet them.
+        while rest and (gate.is_holding or not task.done()):
+            meanwhile.append(await self._perform_step(rest.pop(0)))
         gate.open()
-        stalled = await task
+        opened, stalled = self._time(), await task
         (outcome,) = stalled.outcomes
         if outcome.result == UNKNOWN:
             await asyncio.sleep(1)  # Its last requests are still in flight.
-            outcome = outcome._replace(ended=self._time())
-
-        # The file collector runs in the background, and leaves everything alone for a second.
-        is_swept = call.op == "import_" and any("sweep" in each.names for each in meanwhile)
-        was_collected = (
-            call.op in _COLLECTED
-            and outcome.result == Error("unavailable")
-            and (is_swept or outcome.ended - outcome.began > 1)
-        )
-        if was_collected and call.op == "import_":
-            outcome = outcome._replace(result=UNKNOWN)
-        may_have_effect = not was_collected or call.op == "import_"
-        if may_have_effect:
-            self._checker.begin_stalled(outcome)
-        for each in meanwhile:
-            self._check(each, call if call.process in each.held else None)
-        delays = [seconds for each in (*meanwhile, stalled) for seconds in each.delays]
-        if may_have_effect:
-            self._checker.end_stalled()
-        if delays:  # For the TTLs that the stalled call has set.
-            self._checker.delay_expiry(self._time(), sum(delays))
-        if was_collected:
+        if was_collected := _was_collected(outcome, meanwhile):
             self.probes[probes.collected(call)] += 1
-        if call.keys is None and outcome.result == UNKNOWN:
-            await self._run_step(Step.of(call))
+        if outcome.result == UNKNOWN or (was_collected and call.op == "import_"):
+            outcome = outcome._replace(result=UNKNOWN, ended=self._time())
+        elif was_collected:
+            outcome = None  # It had no effect.
+
+        overlapping = [each for each in meanwhile if outcome and each.began <= outcome.ended]
+        if outcome is not None:
+            self._check_stalled(outcome, overlapping)
+            # A transaction's TTLs start when it releases its locks.
+            self._checker.shift_deadlines(0, max(opened - outcome.ended, 0))
+        for each in meanwhile[len(overlapping) :]:
+            self._check(each)
+        if outcome is not None and outcome.result == UNKNOWN and call.keys is None:
+            rest.insert(0, Step.of(call))
+        for step in rest:
+            await self._run_step(step)
+
+    def _check_stalled(self, outcome: Outcome, meanwhile: list[_Performed]) -> None:
+        self._checker.begin_stalled(outcome)
+        for each in meanwhile:
+            self._check(each, outcome.call if outcome.call.process in each.held else None)
+        self._checker.end_stalled()
+        if delays := [seconds for each in meanwhile for seconds in each.delays]:
+            self._checker.delay_expiry(outcome.ended, sum(delays))  # For the call's own TTLs.
 
     async def _perform_step(self, step: Step) -> _Performed:
         actions = [(delay, action) for delay, action in step.actions if self._is_possible(action)]
@@ -172,7 +171,7 @@ class Runner:
         delays = [DISRUPTIONS[name] + seconds for name in names & DISRUPTIONS.keys()]
         delays += [seconds] * (self._is_real_time or bool(jobs & _POSTPONING_JOBS))
         outcomes = [outcome for outcome in done if outcome is not None]
-        return _Performed(outcomes, names, self._time(), delays, held, held & self._held())
+        return _Performed(outcomes, names, began, self._time(), delays, held, held & self._held())
 
     def _held(self) -> set[str]:
         return {name for name, gate in self._deployment.gates.items() if gate.is_holding}
@@ -290,6 +289,15 @@ class Runner:
         keys = [row.key.decode("latin-1") async for row in kv.list_stored("{")]
         if leaked := {*filter(RESERVED.fullmatch, keys)} - BYSTANDERS.keys():
             raise Violation(f"garbage collection did not free {sorted(leaked)!r:.600}")
+
+
+def _was_collected(outcome: Outcome, meanwhile: list[_Performed]) -> bool:
+    """Return whether a stalled call has failed, and a collector may be the reason."""
+    op = outcome.call.op
+    is_swept = op == "import_" and any("sweep" in each.names for each in meanwhile)
+    # The file collector runs in the background, but leaves everything alone for a second.
+    had_time = op in _COLLECTED and outcome.ended - outcome.began > 1
+    return outcome.result == Error("unavailable") and (is_swept or had_time)
 
 
 def _names(action: Call | Event) -> list[str]:

@@ -122,7 +122,7 @@ class StallPoint(NamedTuple):
     """The first RPC that is held. Counting only one kind makes late points easy to hit."""
 
     kind: str
-    """`request` for any RPC, `write` for a plain write or a batch, or `commit` for a transaction."""
+    """`request` (any RPC), `write` (a plain write or a batch) or `commit` (a transaction)."""
     passed: int
     """The number of RPCs of that kind that are sent before it."""
 
