@@ -11,6 +11,11 @@ FILES = PREFIXES + "test_knowing_a_file_id_does_not_allow_modifying_the_file"
 TWO_USERS = PREFIXES + "test_user_cannot_resolve_another_users_transaction"
 LIMITED = "shardkv.server.authorization"
 OPERATIONS = "shardkv.access.operations"
+STORE = "shardkv.node.auth.authorized_store"
+MATRIX = (
+    "tests/shardkv/node/auth/test_permission_matrix.py::"
+    "test_no_request_reaches_beyond_the_users_prefixes"
+)
 
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
@@ -112,6 +117,49 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
         "P25", "any user that knows a chunk's ID may read it",
         Edit(LIMITED, "elif not caller.permissions.may_read(file):", "elif False:"),
         PREFIXES + "test_download_fails_when_read_permission_is_revoked",
+    ),
+    (
+        "P30", "a user who may read all keys may delete them",
+        Edit("shardkv.access.permissions", "return ALL in self.writes", "return ALL in self.reads"),
+        MATRIX + "[native-reads-all]",
+    ),
+    (
+        "P31", "a range delete over HTTP needs only read permission",
+        Edit(STORE, "self.require(DELETE_PREFIX, key_range", "self.require(LIST, key_range"),
+        MATRIX + "[http-several]",
+    ),
+    (
+        "P32", "a range delete over typed gRPC is authorized by its first key",
+        Edit(STORE, "key_range(start, end, all_keys).prefix,", "start,"),
+        MATRIX + "[grpc-several]",
+    ),
+    (
+        "P33", "a `DeleteRange` is authorized by its start instead of its prefix",
+        Edit(OPERATIONS, "DELETE_PREFIX, command.prefix)",
+             "DELETE_PREFIX, command.start or command.prefix)"),
+        MATRIX + "[native-several]",
+    ),
+    (
+        "P34", "a delete in a transaction needs only read permission",
+        Edit(OPERATIONS, "WRITE, write.key)",
+             "READ if getattr(write, 'op', None) is Op.DELETE else WRITE, write.key)"),
+        MATRIX + "[native-several]",
+    ),
+    (
+        "P35", "a hinted delete needs only read permission",
+        Edit(LIMITED, "needs.READ if decoded.op in _READS", "needs.READ if decoded.value is None"),
+        MATRIX + "[native-several]",
+    ),
+    (
+        "P36", "only the first key of `delete_many` is authorized",
+        Edit(STORE, "_authorize_all(WRITE, key_list)", "_authorize_all(WRITE, key_list[:1])"),
+        MATRIX + "[http-several]",
+    ),
+    (
+        "P37", "the keys of a user who may read all keys are not authorized",
+        Edit("shardkv.node.auth.rpc_authorizer", "ALL in user.writes",
+             "ALL in user.permissions.reads"),
+        MATRIX + "[native-reads-all]",
     ),
 )  # fmt: skip
 

@@ -3,6 +3,7 @@
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import (
     authenticated_cluster,
+    change_tracking,
     coordination,
     decisions,
     deletions,
@@ -63,6 +64,7 @@ def rows() -> list[Row]:
     every = (
         *_consensus(),
         *sharding.rows(),
+        *change_tracking.rows(),
         *streams.rows(),
         *authenticated_cluster.rows(),
         *raft_host.rows(),

@@ -1,0 +1,76 @@
+"""Scorecard rows for change tracking during a shard move. Each mutation loses one kind of write."""
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+MACHINE = "shardkv.statemachine.store_machine"
+CHANGE_LOG = "shardkv.statemachine.change_log"
+FILE = "tests/shardkv/migration/test_commands_during_move.py::"
+TRACKED = "self._track_changes(held, rows)"
+
+
+def untracked(text: str) -> Edit:
+    return Edit(MACHINE, text, text.replace(TRACKED, "rows"))
+
+
+def cases(group: str) -> str:
+    return f"{FILE}test_command_survives_a_move[{group}]"
+
+
+_ROWS: tuple[tuple[str, str, Edit, str], ...] = (
+    (
+        "H20", "a hinted write is not tracked during a move",
+        untracked(f"rows = {TRACKED}\n        session, seq, floor, digest"),
+        cases("HintedWrite"),
+    ),
+    (
+        "H21", "a range delete is not tracked during a move",
+        untracked(f"rows, digest = {TRACKED}"),
+        cases("DeleteRange"),
+    ),
+    (
+        "H22", "a transaction is tracked only if its home shard moves",
+        Edit(MACHINE, "self._shards[shard].changes is not None or",
+             "self._shards[parts[0].shard].changes is not None or"),
+        cases("Commit"),
+    ),
+    (
+        "H23", "the pieces of a large transaction are not tracked during a move",
+        Edit(MACHINE, f"rows = {TRACKED}\n        part =",
+             f"rows = rows if command.id in held.txns.pieces else {TRACKED}\n        part ="),
+        cases("Finish"),
+    ),
+    (
+        "H24", "a TTL change is not tracked during a move",
+        Edit(MACHINE, "ttls.change_ttl(tracked,", "ttls.change_ttl(rows,"),
+        cases("RenewTtls"),
+    ),
+    (
+        "H25", "the version of an expired key is not tracked during a move",
+        Edit(MACHINE, "record_deleted_version(version, tracked)",
+             "record_deleted_version(version, rows)"),
+        cases("Expire"),
+    ),
+    (
+        "H26", "a write is not tracked while another key is locked",
+        Edit(MACHINE, "            if held.changes is not None:\n",
+             "            if held.changes is not None and not held.txns.parts:\n"),
+        cases("Mutation"),
+    ),
+    (
+        "H27", "a frozen shard accepts a range delete",
+        Edit(MACHINE, "return self._not_served(held)\n        rows, digest",
+             "pass\n        rows, digest"),
+        cases("DeleteRange"),
+    ),
+    (
+        "H28", "the change that overflows the change index is lost",
+        Edit(CHANGE_LOG, "                    self._latest_bytes = 0\n",
+             "                    self._latest_bytes = 0\n                    return\n"),
+        f"{FILE}test_no_change_is_skipped_at_the_limits_of_a_chunk_or_of_the_change_index[250-3]",
+    ),
+)  # fmt: skip
+
+
+def rows() -> list[Row]:
+    return [Row(id_, what, edit, ("test",), tests(test)) for id_, what, edit, test in _ROWS]
