@@ -10,6 +10,7 @@ from tests.scorecard import (
     failover,
     healing,
     hinted_handoff,
+    internal_rows,
     permissions,
     raft_host,
     redis_bounds,
@@ -80,5 +81,6 @@ def rows() -> list[Row]:
         *redis_gateway.rows(),
         *permissions.rows(),
         *hinted_handoff.rows(),
+        *internal_rows.rows(),
     )
     return sorted(every, key=lambda row: row.id)

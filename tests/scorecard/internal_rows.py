@@ -1,0 +1,97 @@
+"""Scorecard rows for keeping internal rows out of bulk operations, and for fenced commands."""
+
+from collections.abc import Iterator
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+KEYS = "test_internal_keys.py::test_"
+BULK = KEYS + "every_interface_spares_rows_that_sort_into_a_range"
+RACE = KEYS + "a_collection_that_appears_during_the_cleanup_keeps_its_segments"
+FENCED = "cli/test_fenced_clerk.py::test_"
+
+_ROWS = (
+    (
+        "I01", "a range delete takes internal rows", BULK,
+        "statemachine.range_delete", "has_ttl) is not Verdict.USER:", "has_ttl) is None:",
+    ),
+    (
+        "I02", "a segment's name is taken as proof", BULK,
+        "protocol.internal_keys", "if redis_segments.is_segment_value(value)", "if True",
+    ),
+    (
+        "I03", "a home without a checksum is taken for a user's key", BULK,
+        "protocol.internal_keys", "name) else Verdict.UNDECIDED", "name) else Verdict.USER",
+    ),
+    (
+        "I04", "a range delete takes the siblings of keys outside its range", BULK,
+        "protocol.internal_keys", "original is None or is_selected(original)", "True",
+    ),
+    (
+        "I05", "the segments of a deleted head stay", BULK,
+        "statemachine.range_delete", "DEFER if is_head", "DELETE if is_head",
+    ),
+    (
+        "I06", "the segments of a head that exists are deleted",
+        KEYS + "a_home_that_another_program_overwrote_does_not_release_the_segments",
+        "client.row_delete", "and home in value", "and False",
+    ),
+    (
+        "I07", "a home is deleted although its head has just been committed", RACE,
+        "client.row_delete", "txn([unused[0]], ", "txn([], ",
+    ),
+    (
+        "I08", "a home is deleted although its head has just been renamed", RACE,
+        "client.row_delete", "Delete(home, home_version)", "Delete(home)",
+    ),
+    (
+        "I09", "a range delete takes the segments of a key that it does not select",
+        KEYS + "segments_of_a_head_that_is_gone_follow_the_next_delete_that_selects_its_key",
+        "client.row_delete", " or not self._keys.contains(owner)", "",
+    ),
+    (
+        "I10", "an older client's range delete takes segments during an upgrade",
+        KEYS + "during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_a_segment",
+        "statemachine.range_delete", "in filter(is_segment_key, step.keys)", "in step.keys[:0]",
+    ),
+    (
+        "I11", "a range delete that was logged at level 6 replays by the rules of level 7",
+        "statemachine/test_range_delete_steps.py::test_"
+        "a_logged_step_replays_by_the_rules_of_its_level",
+        "statemachine.store_machine", "command, rows, self.level)", "command, rows, 7)",
+    ),
+    (
+        "I12", "a watch reports internal rows", KEYS + "a_watch_reports_what_a_listing_shows",
+        "client.change_feed", "if verdict is Verdict.USER:", "if verdict:",
+    ),
+    (
+        "I13", "a count includes internal rows", BULK,
+        "server.ranges", "count - with_form", "count",
+    ),
+    (
+        "I14", "a listing shows a common prefix that has only internal rows",
+        KEYS + "pages_and_levels_have_no_internal_entries",
+        "client.user_keys", "if _OPEN_BRACE in row.key or form_of", "if form_of",
+    ),
+    (
+        "I15", "an import writes internal rows",
+        KEYS + "an_import_writes_no_internal_row_that_a_file_has_by_itself",
+        "interchange.omissions", "return OMISSIONS[form]", "return None",
+    ),
+    (
+        "I16", "a cache keeps a row that its watch omits",
+        KEYS + "a_cache_does_not_keep_a_key_that_its_watch_omits",
+        "client.recipes.cache", "if form_of(name) is not None:", "if False:",
+    ),
+    (
+        "I17", "a fenced client forwards writes that have no fenced version",
+        FENCED + "only_listed_reads_reach_the_plain_clerk",
+        "client.recipes.fenced", "if name not in READS:", "if False:",
+    ),
+)  # fmt: skip
+
+
+def rows() -> Iterator[Row]:
+    for id_, what, test, module, old, new in _ROWS:
+        edit = Edit(f"shardkv.{module}", old, new)
+        yield Row(id_, what, edit, ("test",), tests(f"tests/shardkv/{test}"))
