@@ -20,6 +20,7 @@ from tests.scorecard import (
     sharding,
     streams,
     transactions,
+    write_consistency,
 )
 from tests.scorecard.trials import Row, chaos, scripted
 
@@ -81,6 +82,7 @@ def rows() -> list[Row]:
         *redis_gateway.rows(),
         *permissions.rows(),
         *hinted_handoff.rows(),
+        *write_consistency.rows(),
         *internal_rows.rows(),
     )
     return sorted(every, key=lambda row: row.id)
