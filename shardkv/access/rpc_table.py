@@ -84,6 +84,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     reads.READ: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     lists.LIST: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     ranges.LIST_RANGE: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    ranges.LIST_LEVEL: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     export_pages.LIST_EXPORT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     ranges.COUNT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     ranges.COUNT_USER_KEYS: Rpc(AccessRule.KEYS, Startup.DEFERRED),

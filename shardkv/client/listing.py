@@ -581,13 +581,17 @@ class Lists:
         async for chunk in chunks:
             yield chunk
 
+    def range_fetcher(self, options: ListOptions) -> PageFetcher:
+        """Return the fetcher for one segment of a range."""
+        return PageFetcher(self.network, options)
+
     async def _range(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
     ) -> AsyncIterator[Sequence[Listed]]:
         """Yield the entries of a range, one segment after another."""
         last = None  # A common prefix may have keys in both segments.
         for bounds in selection.segments(after):
-            pages = PageFetcher(self.network, options._replace(bounds=bounds))
+            pages = self.range_fetcher(options._replace(bounds=bounds))
             shards = await self.shards_of(pages, options.prefix)
             async for rows in Scan(pages, shards, last, limit).chunks():
                 yield rows

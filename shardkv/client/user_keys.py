@@ -21,9 +21,16 @@ from shardkv.client.selection import Selection
 from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX, PAGE_ROWS_MAX
 from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow, decode_export_page
-from shardkv.protocol.internal_keys import HOME, Verdict, form_of, names_a_namespace, verdict_on
+from shardkv.protocol.internal_keys import (
+    HOME,
+    Verdict,
+    are_ordinary,
+    form_of,
+    names_a_namespace,
+    verdict_on,
+)
 from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
-from shardkv.protocol.ranges import Bounds
+from shardkv.protocol.ranges import LIST_LEVEL, LIST_RANGE, Bounds, RangeFrame, encode_range
 from shardkv.protocol.redis_segments import is_head_of
 
 T = TypeVar("T")
@@ -52,6 +59,9 @@ class UserLists(Lists):
                 return
             wanted = max(wanted, min(16 * wanted, PAGE_ROWS_MAX))
 
+    def range_fetcher(self, options: ListOptions) -> PageFetcher:
+        return (_LevelFetcher if options.bounds.delimiter else PageFetcher)(self.network, options)
+
     async def visible(
         self, rows: Sequence[Listed], selection: Selection, options: ListOptions
     ) -> Sequence[Listed]:
@@ -59,10 +69,11 @@ class UserLists(Lists):
         if not selection.bounds.delimiter:
             return await self.without_internal(rows, options, options.prefix)
         # Entries with a delimiter are far apart, so each is looked up separately.
-        doubtful = [row for row in rows if _OPEN_BRACE in row.key or form_of(row.key)]
+        unmarked = [row for row in rows if not row.is_prefix or row.value is None]
+        doubtful = [row for row in unmarked if _OPEN_BRACE in row.key or form_of(row.key)]
         shown = await _look_up(partial(self._is_entry_visible, selection, options), doubtful)
         dropped = {row.key for row, is_shown in zip(doubtful, shown, strict=True) if not is_shown}
-        return [row for row in rows if row.key not in dropped]
+        return [row if row.version else Listed(*row[:2]) for row in rows if row.key not in dropped]
 
     async def _is_entry_visible(
         self, selection: Selection, options: ListOptions, entry: Listed
@@ -89,13 +100,13 @@ class UserLists(Lists):
         Args:
             named: The prefix that the user asked for. Rows whose namespace it names are kept.
         """
+        if are_ordinary([row.key for row in rows]):
+            return rows
         verdicts = {
             row.key: verdict_on(row.key, row.value, prefix=named)
             for row in rows
             if form_of(row.key) is not None
         }
-        if not verdicts:
-            return rows
         undecided = [key for key, verdict in verdicts.items() if verdict is Verdict.UNDECIDED]
         users = await self._user_keys_among(undecided, options)
         users.update(key for key, verdict in verdicts.items() if verdict is Verdict.USER)
@@ -192,6 +203,23 @@ class UserLists(Lists):
                 homes = await _look_up(lambda row: self._is_home(row, options), undecided)
                 total += ordinary + len(rows) - sum(homes)
         return total
+
+
+class _LevelFetcher(PageFetcher):
+    """Fetches pages with `list.level`, or with `list.range` once a node has proved too old."""
+
+    _method = LIST_LEVEL
+
+    def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
+        return self._method, encode_range(RangeFrame(frame, self.bounds))
+
+    def _on_unsupported(
+        self, gid: GroupId, to: Address, members: Sequence[Address]
+    ) -> tuple[SortedRun, RetryAction]:
+        if self._method == LIST_RANGE:
+            return super()._on_unsupported(gid, to, members)
+        self._method = LIST_RANGE
+        return NO_RUN, RetryAction.RETRY_NOW
 
 
 class ExportFetcher(PageFetcher):

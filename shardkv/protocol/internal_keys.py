@@ -14,7 +14,7 @@ released. A new form needs a new feature level, below which replicas ignore it.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -90,7 +90,7 @@ def _classify_segment(key: bytes, value: bytes | None, has_ttl: bool | None) -> 
 def _classify_home(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
     """The checksum proves nothing after a rename, and homes of older versions have none.
 
-    The proof is then a head or a segment, which may be in another shard (`client/user_keys.py`).
+    The proof is then a head or a segment, which may be in another shard (see `UserLists`).
     """
     if value is None:
         return Verdict.UNDECIDED
@@ -143,11 +143,19 @@ FORMS: Final = (FILE_ROW, PUBSUB_ROW, SWEEPER, LOCK_CLAIM, SEGMENT, HOME, SIBLIN
 
 _RESERVED: Final = (HIDDEN, PUBSUB_PREFIX, SWEEPER_KEY)
 _OPEN_BRACE: Final = ord("{")
-_HAS_INFIX: Final = _regex(b"|".join((CLAIM, INFIX, SIBLING))).search
+_INFIXES: Final = (CLAIM, INFIX, SIBLING)
+_HAS_INFIX: Final = _regex(b"|".join(_INFIXES)).search
+
+
+def are_ordinary(keys: Iterable[bytes]) -> bool:
+    """Return True only if no key has a form. This is much cheaper than `form_of` for each key."""
+    text = b"".join(keys)
+    marks = (*_RESERVED, *_INFIXES) if _OPEN_BRACE in text else _RESERVED
+    return not any(mark in text for mark in marks)
 
 
 def form_of(key: bytes) -> Form | None:
-    """Return a key's form, or None for an ordinary key. Scans call this for every key."""
+    """Return a key's form, or None for an ordinary key."""
     if (_OPEN_BRACE in key and _HAS_INFIX(key)) or key.startswith(_RESERVED):
         for form in FORMS:
             if form.pattern.fullmatch(key):

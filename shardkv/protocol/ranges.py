@@ -4,6 +4,7 @@
 request           [the fields of a `list` request, ..., start, end or nil, reverse,
                   delimiter, depth]
 `list.range`      the response of `list`
+`list.level`      the response of `list`
 `count`           [the fields of a `list` response, ..., count]
 `count.user`      [the fields of a `count` response, ..., [row, ...]]
 ================  ==========================================================================
@@ -15,6 +16,10 @@ cannot ignore a bound. Bounds only narrow the request's prefix, by which the cal
 that stands for all keys that start with it. A common prefix is a row with version 0, which no key
 has. Entries sort like their keys, so pages merge and resume as in `list`. A cursor is the last
 entry received, and the next page starts beyond all keys of that entry in the listing's direction.
+
+`list.level` differs only in the value of a common prefix. It is empty instead of nil if the replica
+has seen a key under the prefix that has none of the forms in `internal_keys.py`. The client then
+need not check whether the prefix holds only internal rows.
 
 `count` counts the requested shards one after another until it has used its budget. It rejects the
 shards that it did not reach with REPLY_FULL. At most one shard is counted in part: its part says
@@ -46,6 +51,7 @@ from shardkv.protocol.lists import (
 )
 
 LIST_RANGE: Final = "list.range"
+LIST_LEVEL: Final = "list.level"
 COUNT: Final = "count"
 COUNT_USER_KEYS: Final = "count.user"
 OTHERS_MAX: Final = 128

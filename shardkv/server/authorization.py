@@ -76,7 +76,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.lists import LIST, decode_list
 from shardkv.protocol.locks import QUEUE, decode_queue
-from shardkv.protocol.ranges import COUNT, COUNT_USER_KEYS, LIST_RANGE, decode_range
+from shardkv.protocol.ranges import COUNT, COUNT_USER_KEYS, LIST_LEVEL, LIST_RANGE, decode_range
 from shardkv.protocol.reads import (
     READ,
     ReadFailureReason,
@@ -362,7 +362,7 @@ def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) ->
     """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
     if method in (LIST, LIST_EXPORT):
         require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
-    elif method in (LIST_RANGE, COUNT, COUNT_USER_KEYS):
+    elif method in (LIST_RANGE, LIST_LEVEL, COUNT, COUNT_USER_KEYS):
         page = decode_or_refuse(decode_range, body).page
         require_permission(permissions, needs.LIST, page.prefix)
     elif method == CHANGE_FEED:

@@ -11,7 +11,7 @@ from typing import Final
 from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
 from shardctrler.types import ShardId
-from shardkv.protocol.internal_keys import Verdict, form_of
+from shardkv.protocol.internal_keys import Verdict, are_ordinary, form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListReply, ShardPage
 from shardkv.protocol.ranges import OTHERS_MAX, Bounds, CountReply, Descending, RangeFrame
@@ -36,15 +36,21 @@ SEEK_ROWS: Final = 8
 """The cost of a seek in rows. A common prefix is skipped by a seek after this many of its keys."""
 
 
-async def serve_range(server: GroupServer, frame: RangeFrame) -> ListReply:
-    """Return the requested page of entries from this replica."""
+async def serve_range(
+    server: GroupServer, frame: RangeFrame, *, marks_prefixes: bool = False
+) -> ListReply:
+    """Return the requested page of entries from this replica.
+
+    Args:
+        marks_prefixes: Whether the request is `list.level` rather than `list.range`.
+    """
     if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return rejection
     bounds = frame.bounds
 
     def merge(reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> Merge:
         if bounds.reverse or bounds.delimiter:
-            return EntryMerge(reader, spans, bounds, skip)
+            return EntryMerge(reader, spans, bounds, skip, marks_prefixes=marks_prefixes)
         return SmallestKeys(reader, spans, rows_max, skip)
 
     return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
@@ -78,7 +84,7 @@ async def serve_count(
             parts[position] = LOCKED
             continue
         rows = head.rows
-        if user_keys:
+        if user_keys and not are_ordinary([key for key, _ in rows]):
             rows, found = _set_forms_aside(server, shard, rows, others)
             with_form += found
         count, bytes_left = count + len(rows), bytes_left - head.size
@@ -151,10 +157,21 @@ class EntryMerge:
         spans: Ranges of row keys, one for each shard.
         bounds: Provides the direction and the delimiter.
         skip: The number of bytes that precede the client's key in a row key.
+        marks_prefixes: Whether a common prefix gets an empty value if it has an ordinary key.
     """
 
-    def __init__(self, reader: Reader, spans: Sequence[Range], bounds: Bounds, skip: int) -> None:
+    def __init__(
+        self,
+        reader: Reader,
+        spans: Sequence[Range],
+        bounds: Bounds,
+        skip: int,
+        *,
+        marks_prefixes: bool = False,
+    ) -> None:
         self._reader, self._bounds, self._skip = reader, bounds, skip
+        self._marks_prefixes = marks_prefixes
+        self._marked: dict[bytes, bytes] = {}  # the value of each common prefix that has one
         self._bytes_left = SCAN_BYTES_MAX
         self._rows_left = SCAN_ROWS_MAX + len(spans)
         self._entries: list[Iterator[tuple[bytes, bytes | None]]] = []
@@ -183,8 +200,11 @@ class EntryMerge:
                 if page and bytes_max < 0:
                     break
                 key = bytes(name)
-                value, version = (None, Version(0)) if row is None else decode_row(key, row)
-                page.append(Listed(key, version, value if values else None))
+                if row is None:
+                    page.append(Listed(key, Version(0), self._marked.get(key)))
+                else:
+                    value, version = decode_row(key, row)
+                    page.append(Listed(key, version, value if values else None))
             if len(page) == rows_max or self._bytes_left <= 0 or self._rows_left <= 0:
                 break
             if (head := self._next_entry(at)) is None:
@@ -215,6 +235,8 @@ class EntryMerge:
                     yield row_key[skip:], row
                 elif common != current:
                     current, skipped = common, 0
+                    if self._marks_prefixes and form_of(row_key[skip:]) is None:
+                        self._marked[common] = b""
                     yield common, None
                 else:
                     skipped += 1

@@ -1,6 +1,7 @@
 """RPC handlers for follower reads, stale reads, listings and counts, for all groups on a node."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from labrpc.errors import Refused
@@ -12,6 +13,7 @@ from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, enco
 from shardkv.protocol.ranges import (
     COUNT,
     COUNT_USER_KEYS,
+    LIST_LEVEL,
     LIST_RANGE,
     CountReply,
     decode_range,
@@ -61,6 +63,7 @@ class ReadService:
         transport.serve(READ, self.read)
         transport.serve(LIST, self.list_)
         transport.serve(LIST_RANGE, self.list_range)
+        transport.serve(LIST_LEVEL, partial(self.list_range, marks_prefixes=True))
         transport.serve(LIST_EXPORT, self.list_export)
         transport.serve(COUNT, self.count)
         transport.serve(COUNT_USER_KEYS, self.count_user_keys)
@@ -108,12 +111,14 @@ class ReadService:
 
         return await self._scan(frame, answer, encode_list_reply)
 
-    async def list_range(self, body: bytes) -> bytes:
+    async def list_range(self, body: bytes, *, marks_prefixes: bool = False) -> bytes:
         """Serve a request for a page of a range."""
         frame = decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
-            return encode_list_reply(await serve_range(server, frame))
+            return encode_list_reply(
+                await serve_range(server, frame, marks_prefixes=marks_prefixes)
+            )
 
         return await self._scan(frame.page, answer, encode_list_reply)
 

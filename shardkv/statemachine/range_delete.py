@@ -15,8 +15,8 @@ A step has the following properties:
    the prefix is sufficient.
 6. *It deletes only users' keys* (`protocol/internal_keys.py`), from feature level 7 on. A command
    of format 7 stops at a row that needs other shards, and defers it to the client
-   (`client/row_delete.py`). Older clients send format 6 and cannot handle such a row. Their step
-   keeps it if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
+   (`shardkv/client/row_delete.py`). Older clients send format 6 and cannot handle such a row. Their
+   step keeps it if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
 
 Every replica must select the same keys, so the rules depend only on the command and on the group's
 feature level, which rises through the log. Entries that were logged at level 6 replay as they did.

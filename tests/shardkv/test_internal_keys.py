@@ -27,7 +27,8 @@ from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.internal_keys import FORMS, form_of
-from shardkv.protocol.ranges import COUNT_USER_KEYS, OTHERS_MAX
+from shardkv.protocol.lists import LIST
+from shardkv.protocol.ranges import COUNT_USER_KEYS, LIST_LEVEL, LIST_RANGE, OTHERS_MAX
 from shardkv.redis import segment_gc
 from shardkv.types import Put
 from simulator.cluster import SimCluster
@@ -72,7 +73,7 @@ async def filled(level=NEWEST_FORMAT, *, is_empty=False) -> AsyncIterator[Simple
     if level < NEWEST_FORMAT:
         upgrades = [run_as_older(each, level) for each in cluster.nodes.values()]
         for each in cluster.nodes.values():
-            del each.transport._handlers[COUNT_USER_KEYS]
+            del each.transport._handlers[COUNT_USER_KEYS], each.transport._handlers[LIST_LEVEL]
 
         def upgrade():
             for each in upgrades:
@@ -273,15 +274,15 @@ async def check(interface, chosen, directory):
 
 @pytest.mark.parametrize("prefix", [b"", b"\0", b"{", b"{cart}"])
 @pytest.mark.parametrize("delimiter", [None, b"/"])
-@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(("reverse", "level"), [(False, 7), (True, 7), (False, 6)])
 @in_virtual_time
-async def test_pages_and_levels_have_no_internal_entries(prefix, delimiter, reverse):
+async def test_pages_and_levels_have_no_internal_entries(prefix, delimiter, reverse, level):
     def entry(key):
         at = key.find(delimiter, len(prefix)) if delimiter else -1
         return key if at < 0 else key[: at + 1]
 
     expected = sorted({entry(key) for key in Selected(prefix).listed()}, reverse=reverse)
-    async with filled() as world:
+    async with filled(level) as world:
         for limit, values in ((1, False), (3, True), (1000, False)):
             how = {"delimiter": delimiter, "reverse": reverse, "limit": limit, "values": values}
             pages = [await world.kv.list_page(prefix, **how)]
@@ -289,6 +290,19 @@ async def test_pages_and_levels_have_no_internal_entries(prefix, delimiter, reve
                 assert len(pages[-1].rows) == limit
                 pages.append(await world.kv.list_page(prefix, token=pages[-1].token, **how))
             assert [row.key for page in pages for row in page.rows] == expected
+            assert {row.value for page in pages for row in page.rows if row.is_prefix} <= {None}
+
+
+@in_virtual_time
+async def test_common_prefixes_of_ordinary_keys_need_no_further_requests():
+    prefixes = [b"{user:%02d}/" % number for number in range(50)]
+    async with filled(is_empty=True) as world:
+        await world.kv.put_many({prefix + b"name": "v" for prefix in prefixes})
+        del world.node.transport._handlers[LIST], world.node.transport._handlers[LIST_RANGE]
+
+        page = await world.kv.list_page(delimiter="/")
+
+        assert page.rows == tuple((prefix, 0, None) for prefix in prefixes)
 
 
 @in_virtual_time

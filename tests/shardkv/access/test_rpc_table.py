@@ -74,6 +74,7 @@ kv.4                 KEYS     DEFERRED
 kv.6                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
 list.export          KEYS     DEFERRED
+list.level           KEYS     DEFERRED
 list.range           KEYS     DEFERRED
 news                 KEYS     DEFERRED
 queue                KEYS     DEFERRED

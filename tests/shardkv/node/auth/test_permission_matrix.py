@@ -573,7 +573,7 @@ NATIVE = [
     ],
     *[
         rpc(method, READ, PREFIXES + BOUNDED_PREFIXES, range_page)
-        for method in (ranges.LIST_RANGE, ranges.COUNT, ranges.COUNT_USER_KEYS)
+        for method in (ranges.LIST_RANGE, ranges.LIST_LEVEL, ranges.COUNT, ranges.COUNT_USER_KEYS)
     ],
     rpc(change_feed.CHANGE_FEED, READ, KEYS + PREFIXES, feed),
     rpc(usage.SCAN, READ, PREFIXES, scan),

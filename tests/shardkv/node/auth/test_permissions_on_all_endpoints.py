@@ -99,6 +99,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
         ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
+        ranges.LIST_LEVEL: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
         export_pages.LIST_EXPORT: lists.encode_list(page),
         ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
         ranges.COUNT_USER_KEYS: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
