@@ -70,7 +70,8 @@ def generate(
     rng = Random(f"plan/{seed}")
     chosen = {name for name in FEATURES if rng.random() < _PROBABILITIES.get(name, 0.5)}
     possible = [name for name, needed in _FOCUSES.items() if {*needed} <= {*allowed}]
-    focus = rng.choice([*possible, "", "", ""])
+    implied = [name for name in possible if {*_FOCUSES[name]} <= {*required}]
+    focus = rng.choice(implied or [*possible, "", "", ""])
     features = frozenset(chosen.intersection(allowed).union(required, _FOCUSES.get(focus, ())))
     restricted = ("ann", "ben", "cat") * ("users" in features)
     users = ADMIN_ONLY | {name: Permissions(_grants(rng), _grants(rng)) for name in restricted}
@@ -149,6 +150,12 @@ class Generator(StallGenerator):
     def _sleep(self) -> list[Step]:
         """Wait, often until just after a short TTL has elapsed."""
         seconds = self._rng.choice(self._short_ttls) * self._rng.choice([0.5, 1.05, 1.05])
+        # Stalls postpone expiry, so mostly the other runs can insist that a key is gone.
+        if "stalls" not in self._on and self._gateways and self._rng.random() < 0.5:
+            key = self._key()
+            last = self._rng.choice([("DEL", key), self._command(key)])
+            put = Call("python", "admin", "put", (key, self._value(), 0.05, None))
+            return [Step.of(each) for each in (put, Event("sleep", (0.06,)), self._redis(last))]
         return [Step.of(Event("sleep", (round(seconds, 4),)))]
 
     def _concurrent(self) -> Iterable[Step]:

@@ -22,7 +22,8 @@ CAMPAIGN_SEEDS = range(1, 301)
 REDIS = ("redis0", "redis1", "list", "set")
 LARGE = (*REDIS, "tiny_segments", "stalls")
 UPLOADS = ("files", "collect_files", "stalls")
-MOVES = ("move_shard", "stalls")
+MOVES = ("move_shard", "stalls", "prefix_deletes", "ttl")
+SWEEPS = (*LARGE, "sweep", "exports")
 RESTRICTED = ("users", "prefix_deletes")
 AUTHORIZED_STORE = "shardkv.node.auth.authorized_store"
 STORE_MACHINE = "shardkv.statemachine.store_machine"
@@ -142,17 +143,17 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "a Redis command commits segments that the sweep has deleted": (
         Edit("shardkv.redis.segment_staging", "checks.append(Version(home, version))", "pass"),
-        (*LARGE, "sweep"),
+        SWEEPS,
     ),
     "the sweep does not fence off the writers of a home": (
         Edit(
             "shardkv.redis.segment_gc", "await kv.put(home, owner, if_version=version)", "version"
         ),
-        (*LARGE, "sweep"),
+        SWEEPS,
     ),
     "an import commits segments that the sweep has deleted": (
         Edit("shardkv.client.row_import", "Put(home, key, self._home_version)", "Put(home, key)"),
-        (*LARGE, "sweep", "exports"),
+        SWEEPS,
     ),
     "expiry deletes a key that a transaction has locked": (
         Edit("shardkv.statemachine.ttl", "elif is_locked(key):", "elif False:"),
@@ -165,7 +166,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "an export gives a replaced collection the TTL of the listed one": (
         Edit("shardkv.redis.segment_export", "data, version, ttl = ", "data, version, _ = "),
-        (*LARGE, "exports", "ttl"),
+        (*LARGE, "exports", "ttl", "files"),
     ),
     "an export drops a key that stops or starts being a file": (
         Edit("shardkv.cli.export_command", "await add_replacement(row.key)", "pass"),
@@ -195,7 +196,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
             "getattr(rows, '_rows', rows).delete(base + key) if held.changes else "
             "rows.delete(base + key)",
         ),
-        (*MOVES, "prefix_deletes"),
+        MOVES,
     ),
     "a move misses a change of a TTL": (
         Edit(
@@ -205,7 +206,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
             "            self.set_ttl(rows._rows if tracks else rows, key, version, ttl)\n"
             "        elif entry",
         ),
-        (*MOVES, "ttl"),
+        MOVES,
     ),
     # The generator was tuned on the bugs above, and not on these.
     "the sweep does not read the head again": (
@@ -214,7 +215,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
             "await _unreferenced_keys(kv, home, owner, [home, *suspects])",
             "[*suspects, *await _unreferenced_keys(kv, home, owner, [home])]",
         ),
-        (*LARGE, "sweep"),
+        SWEEPS,
     ),
     "a range delete removes a key that a transaction has locked": (
         Edit(
