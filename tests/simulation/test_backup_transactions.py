@@ -9,7 +9,9 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backup.create import BackupCreator, BackupFailed
+from shardkv.backup.create import TRANSACTION_PAUSE_SECONDS, BackupCreator, BackupFailed
+from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.types import Put
 from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING_BALANCE, BankClients, BankWorkload, list_of
@@ -87,6 +89,44 @@ def test_a_backup_has_all_of_a_transaction_or_none(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_backup_keeps_transactions_atomic_across_failovers(seed: int) -> None:
     assert take_backups(seed, faults=FAULTS) >= 1
+
+
+@pytest.mark.parametrize("is_fenced", [True, False])
+def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool) -> None:
+    """The backup starts after the first wave is prepared, and so defers the second."""
+
+    async def main() -> None:
+        cluster = scene("large")
+        await cluster.start()
+        clerk, controller = cluster.client()
+        await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
+        transport = cluster.network.transport(Address("operator"))
+        taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
+        values = {b"a": bytes(600 * KIB), b"b": bytes(600 * KIB)}
+        async with clerk.lock("job") as held:
+            await held.put("warm", "up")
+            await asyncio.sleep(3.0)
+            servers = [each for gid in cluster.gids[:2] for each in cluster.servers(gid)]
+            before = {each: each.machine.parts_prepared for each in servers}
+            if is_fenced:
+                values = {b"a": bytes(VALUE_BYTES_MAX)}
+            writes = [Put(key, value) for key, value in values.items()]
+            writing = asyncio.ensure_future(
+                (held if is_fenced else clerk).txn([], writes, timeout=60)
+            )
+            while not any(each.machine.parts_prepared > before[each] for each in servers):  # noqa: ASYNC110
+                await asyncio.sleep(0.0001)
+            for each in servers:  # This is the effect of the backup's first request.
+                each.proposal_filter.pause_transactions(TRANSACTION_PAUSE_SECONDS)
+
+            memory = Memory()
+            cut = await taker.read_cut(memory, settle_seconds=5.0)
+
+            assert not values.keys() & keys_in(cut, memory).keys()
+            await writing
+            assert await clerk.get_many(values) == values
+
+    run(main(), seed="large")
 
 
 def skip_transaction_pause(patch: pytest.MonkeyPatch) -> None:

@@ -181,6 +181,10 @@ class ControlOperations(Operations):
             if isinstance(pending.command, Finish):
                 pending.lock_conflicts = 0  # A piece has finished, so the next needs no backoff.
             self._on_key_locked(pending)
+        elif result == LOCKED and isinstance(pending, PreparePending) and pending.is_piece:
+            # A backup defers new pieces until the prepared ones are finished, so waiting would
+            # deadlock. As after a timeout, the coordinator aborts and makes another attempt.
+            self._give_up(pending, "a backup is starting")
         elif result.code is Code.TOO_EARLY:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
