@@ -4,7 +4,8 @@ gRPC accepts connections until the port is full, without knowing who is calling.
 clients out of the reserve:
 
 1. At most `connections_max` client connections may be *in use*, that is, have a call or stream
-   running. A call on a further connection is rejected, which leaves that connection idle.
+   running. A call on a further connection is rejected, which leaves that connection idle. Health
+   checks and reflection do not count as use.
 2. While the port has more than `connections_max` connections, idle ones are closed, starting with
    the one that has been idle the longest. A gRPC channel reconnects on its next call.
 
