@@ -59,7 +59,7 @@ def run_with_watchdog(
         return result
 
     def progress() -> int:
-        # After a report, the tasks are being canceled, and one that ignores this is no progress.
+        # After a report, the tasks are being canceled, and one that ignores this is still hung.
         return loops[0].events if loops and not reports else -1
 
     def interrupt(frame: FrameType | None) -> None:

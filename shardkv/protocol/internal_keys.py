@@ -188,11 +188,11 @@ def is_specific(prefix: bytes) -> bool:
 
 
 def is_deleted_with(key: bytes, prefix: bytes, is_selected: Callable[[bytes], bool]) -> bool:
-    """Return whether a range delete takes a user's key that lies in its range.
+    """Return whether a range delete takes a user's key that is in its range.
 
     Args:
         prefix: The longest prefix of all keys in the range.
-        is_selected: Returns whether another key lies in the range.
+        is_selected: Returns whether another key is in the range.
     """
     form = form_of(key)
     if form is None or form.original is None or is_specific(prefix):

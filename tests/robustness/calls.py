@@ -82,7 +82,7 @@ class CallGenerator:
         self._guess, self._now = Store(users=users), 0.0
 
     def note(self, step: AnyStep) -> AnyStep:
-        """Apply a step to the guessed state, and return it. Of a stall, apply only the call."""
+        """Apply a step to the guessed state, and return it. For a stall, apply only its call."""
         for action in [step.call] if isinstance(step, Stall) else [a for _, a in step.actions]:
             if isinstance(action, Event):
                 self._now += action.args[0] if action.name == "sleep" else 1

@@ -25,7 +25,7 @@ _ROWS = (
         Edit(SERVER, "rejection = machine.check_ownership(shard)", "rejection = None"),
     ),
     (
-        "D53", "a new leader judges the followers' lag by what its predecessor awaited",
+        "D53", "a new leader measures the followers' lag against what its predecessor awaited",
         "test_reelected_leader_waits_for_a_voter_whose_progress_it_has_yet_to_learn",
         Edit(SERVER, "awaited is None or awaited.term < term", "awaited is None"),
     ),
