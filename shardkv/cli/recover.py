@@ -16,6 +16,7 @@ from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
+from shardkv.admin.registration import wait_until_registered
 from shardkv.cli.connection import connect_controller, fetch_statuses
 from shardkv.cli.failures import Exit, Failure, refused
 from shardkv.cli.request import (
@@ -196,7 +197,7 @@ def apply(
 
     async def work() -> tuple[str, int]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with _connect(request, cluster, offline_data) as conn:
+        async with _connect(request, cluster, offline_data, names) as conn:
             _check_nodes(names, conn.nodes)
             planned = await _build_preview(conn, gid)
             leader = _leader(planned.assessment)
@@ -261,7 +262,7 @@ def _print_preview(
     """Print what `apply` would do, or fail if `apply` would be rejected."""
 
     async def work() -> list[str]:
-        async with _connect(request, cluster, offline_data) as conn:
+        async with _connect(request, cluster, offline_data, names) as conn:
             _check_nodes(names, conn.nodes)
             planned = await _build_preview(conn, gid)
             leader = _leader(planned.assessment)
@@ -392,13 +393,17 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 
 @asynccontextmanager
 async def _connect(
-    request: Request, cluster: str | None, offline_data: "Sequence[DirectoryContents]" = ()
+    request: Request,
+    cluster: str | None,
+    offline_data: "Sequence[DirectoryContents]" = (),
+    awaited: Sequence[str] = (),
 ) -> AsyncIterator[ReachableCluster]:
     """Connect to the cluster and to every node known to the controller or to any endpoint.
 
     Args:
         cluster: The value of `--cluster`, or None for a command that changes nothing.
         offline_data: The contents of the data directories of stopped nodes.
+        awaited: Nodes that may still be starting. They can register only if the controller runs.
 
     Raises:
         Failure: `cluster` is not this cluster's ID.
@@ -422,13 +427,19 @@ async def _connect(
             view = await client.newest(timeout=min(request.timeout, CONTROLLER_SECONDS))
         except Unavailable:  # The controller may be the group that was lost.
             _report("the controller is not responding")
-        if view is not None:
-            nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
         if cluster not in (None, conn.cluster.hex()):
             raise refused(
                 "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "
                 "`shardkv status` shows the ID"
             )
+        if view is not None:
+            if starting := [n for n in awaited if n not in nodes and n not in view.directory.nodes]:
+                deadline = asyncio.get_running_loop().time() + request.timeout
+                await wait_until_registered(
+                    client, starting, timeout=request.timeout, deadline=deadline, progress=_report
+                )
+                view = await client.newest(timeout=request.timeout)
+            nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
         recoverer = Recoverer(conn.transport, nodes, SystemRandom(), _report)
         procedure = AbandonProcedure(conn.transport, nodes, _report)
         replicas = tuple(replica for found in offline_data for replica in found.replicas)

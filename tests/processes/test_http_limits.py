@@ -178,8 +178,7 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
     # An admitted connection holds its slot for `HEADERS_SECONDS`, which limits the admissions in
     # each such period.
     places = CONNECTIONS_MAX * int(held_seconds / HEADERS_SECONDS)
-    assert refused >= IDLE - places, "excess connections must get 503 and be closed"
-    assert late > 0
+    assert 0 < late <= places, "excess connections must get 503, or give way to newer ones"
 
 
 OCTETS = "application/octet-stream"

@@ -258,7 +258,7 @@ def test_bulk_deletes_work_while_the_lock_is_held_and_spare_its_claim(cluster: C
 
     assert job.returncode == 0, err
     assert out == "deleted 301 keys\ndeleted 1 key\nabsent\tbulk-a\ndeleted\tbulk-b\n"
-    assert cluster.cli("list", "{bulk}").out == b""
+    assert cluster.cli("list", "{bulk}").out == cluster.cli("list", "{bulk}/lock/").out == b""
     assert cluster.cli("list", "bulk-").out == b"bulk-c\n"
 
 

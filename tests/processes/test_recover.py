@@ -275,7 +275,9 @@ def test_recovery_is_refused_while_a_quorum_is_alive(tmp_path: Path) -> None:
         refused(cluster.cli(*apply, "7", "--cluster", identity), 1, "group 7 does not exist")
         refused(cluster.cli(*apply, "x", "--cluster", identity), 2)
         refused(
-            cluster.cli(*apply, "1", "--cluster", identity, "--nodes", "n9"), 1, "unknown node 'n9'"
+            cluster.cli(*apply, "1", "--cluster", identity, "--nodes", "n9", "--timeout", "3"),
+            1,
+            "unknown node 'n9'",
         )
 
         with shardkv.connect(cluster.endpoints[:2]) as kv:

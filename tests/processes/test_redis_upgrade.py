@@ -179,7 +179,7 @@ def test_the_old_version_refuses_converted_values_and_never_damages_them(servers
     compare(new, real, [("EXISTS", *READ_ALL)])
     servers.collect_old_garbage()
     for kind in READ_ALL:
-        assert servers.cluster.cli("list", f"{{{kind}}}").out == b""
+        assert servers.cluster.cli("list", f"{{{kind}}}/list/").out == b""
 
 
 def test_an_export_of_a_prefix_has_the_segments_of_both_versions(

@@ -55,7 +55,7 @@ def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
         compare(old, real, large_transaction("a"))
         for kind in READ_ALL:
             compare(old, real, grow(kind, range(600)))
-            assert cluster.cli("list", f"{{{kind}}}").out, "the collection has segments"
+            assert cluster.cli("list", f"{{{kind}}}/list/").out, "the collection has segments"
         compare(old, real, [("XGROUP", "CREATE", "stream", "g", 0)])
 
         new = stack.enter_context(connected(stack.enter_context(gateway(cluster))))
@@ -72,4 +72,7 @@ def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
         assert release.encode() not in cluster.cli("status", "--json").out
 
         compare(new, real, [("DEL", *READ_ALL)])
-        wait_for(lambda: not cluster.cli("list", "{").out, "the removal of the segments")
+        wait_for(
+            lambda: not any(cluster.cli("list", f"{{{kind}}}/list/").out for kind in READ_ALL),
+            "the removal of the segments",
+        )

@@ -30,7 +30,8 @@ def test_commands_wait_for_a_node_that_starts_after_them(tmp_path):
         made = cluster.cli("init", "--data", str(data), "--node=n2", "--join", endpoint, *addresses)
         assert made.status == 0, made
         waiting = []
-        for words in COMMANDS:
+        recover = ["recover", "apply", "1", "--nodes", "n2", "--cluster", cluster.cluster.hex()]
+        for words in (*COMMANDS, [*recover, "--dry-run"]):
             command = [*PROGRAM, "ctl", *words, "--endpoints", endpoint, "--timeout", "90"]
             process = subprocess.Popen(
                 command,
