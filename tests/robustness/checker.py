@@ -16,7 +16,7 @@ from itertools import product
 from typing import Any, Final
 
 from tests.robustness import native_model, redis_model
-from tests.robustness.model import ADMIN_ONLY, KEEP, Entry, Error, Permissions, Store
+from tests.robustness.model import ADMIN_ONLY, DENIED, KEEP, Entry, Error, Permissions, Store
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 
 LAG_SECONDS: Final = 1.0
@@ -163,7 +163,8 @@ class Checker:
         self, store: Store, outcome: Outcome, keys: Iterable[str] | None = None
     ) -> Iterator[Store]:
         """Yield a state for each set of the call's keys that may have expired before it."""
-        lag = 0.0 if sees_exact_expiry(outcome.call) else LAG_SECONDS
+        # A denied call never reaches its key, so it does not make a due key expire.
+        lag = 0.0 if sees_exact_expiry(outcome.call) and outcome.result != DENIED else LAG_SECONDS
         choices = []
         for key in dict.fromkeys(outcome.call.keys or store.entries) if keys is None else keys:
             deadline = store.deadline(key, KEEP)

@@ -13,7 +13,7 @@ from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends.redis_api import Redis, ask_redis_py
 from tests.robustness.generator import generate
-from tests.robustness.model import Permissions
+from tests.robustness.model import ADMIN_ONLY, DENIED, Permissions
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 from tests.support.redis_wire import real_server
 
@@ -101,6 +101,16 @@ def test_a_key_that_is_created_again_needs_a_higher_version(version: int, expect
 
 def native(op: str, *args: Any, result: Any = None, at: float = 0, until: float = 0) -> Outcome:
     return Outcome(Call("python", "admin", op, args), at, until or at + 0.001, result)
+
+
+def test_a_denied_call_does_not_make_a_due_key_expire() -> None:
+    checker = Checker({**ADMIN_ONLY, "guest": Permissions((), ())})
+    denied = Outcome(Call("redis0", "guest", "redis", (("DEL", "k"),)), 1.1, 1.101, DENIED)
+
+    for step in (outcome("SET k v PX 1000", "OK", 0), denied):
+        checker.check([step])
+
+    assert {"k" in store.entries for store in checker.states} == {True, False}
 
 
 def is_accepted_stalled(stalled: Outcome, meanwhile: list[Outcome], *after: Outcome) -> bool:
