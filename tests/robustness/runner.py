@@ -294,7 +294,9 @@ class Runner:
 def _was_collected(outcome: Outcome, meanwhile: list[_Performed]) -> bool:
     """Return whether a stalled call has failed, and a collector may be the reason."""
     op = outcome.call.op
-    is_swept = op == "import_" and any("sweep" in each.names for each in meanwhile)
+    # A gateway also sweeps all homes of a key at which it creates a large collection.
+    sweeps = any(each.names & {"sweep", "redis", "script"} for each in meanwhile)
+    is_swept = op == "import_" and sweeps
     # The file collector runs in the background, but leaves everything alone for a second.
     had_time = op in _COLLECTED and outcome.ended - outcome.began > 1
     return outcome.result == Error("unavailable") and (is_swept or had_time)
