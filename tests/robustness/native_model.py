@@ -393,8 +393,11 @@ def siblings(store: Store, key: str) -> Sequence[str]:
 
 def merge(store: Store, key: str, value: str | None) -> None:
     """Delete a key's siblings, and write the key unless `value` is None."""
-    siblings(store, key)
-    store.authorize(key, write=True)
+    found = siblings(store, key)
+    if value is not None or store.observed == DENIED:
+        store.authorize(key, write=True)
+    elif found and not store.may_write(key):  # The Python client then writes only the siblings.
+        store.authorize(f"{{{key}}}/copy/", write=True)
     if value is not None:
         store.put(key, "string", value, KEEP)
     store.siblings = frozenset(each for each in store.siblings if each[0] != key)
