@@ -95,6 +95,11 @@ HealingStep: TypeAlias = (
 )
 
 
+def is_repair(step: HealingStep) -> bool:
+    """Return whether a step restores replicas, as opposed to rebalancing a healthy cluster."""
+    return isinstance(step, ReplaceReplica | AddVoters | AbortChange)
+
+
 def gids_of(step: HealingStep) -> tuple[int, ...]:
     """Return the groups that a step affects."""
     if isinstance(step, GatherLeaders):
