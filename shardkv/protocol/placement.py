@@ -1,0 +1,58 @@
+"""Messages with which the healer checks a step's preconditions. Versions up to 0.5.0 lack them.
+
+They are encoded like the messages in `admin.py`.
+"""
+
+from typing import Final, NamedTuple
+
+from shardkv.protocol.admin import FullBeat
+
+BEAT_3: Final = "admin.beat3"
+"""Like `admin.beat2`, plus the capacity of the node's disk and the size of its shards."""
+CHECK_PEERS: Final = "admin.check_peers"
+"""Ask a node which other nodes it can reach at their registered peer addresses."""
+PING: Final = "peer.ping"
+"""The only call on the peer port. The request is `Nothing`, and the reply is `Pong`."""
+
+
+class Volume(NamedTuple):
+    """The file system that holds a node's data directory."""
+
+    id: str  # shared by exactly the nodes on this file system; "" if unknown
+    free_bytes: int
+    total_bytes: int
+    reserved_bytes: int  # the free space that the node needs to accept client writes
+
+
+class GroupSize(NamedTuple):
+    """The estimated size on disk of a group's replica."""
+
+    gid: int
+    shard_bytes: tuple[tuple[int, int], ...]  # (shard, bytes), including migrating shards
+
+
+class StorageBeat(NamedTuple):
+    """The reply to `BEAT_3`."""
+
+    full: FullBeat
+    volume: Volume
+    sizes: tuple[GroupSize, ...]  # one for each data group that the node leads
+    unused: tuple[int, ...]  # the data groups whose local replica has never held a shard
+
+
+class PeerCheck(NamedTuple):
+    """The request of `CHECK_PEERS`."""
+
+    nodes: tuple[str, ...]
+
+
+class PeerCheckResult(NamedTuple):
+    """The reply to `CHECK_PEERS`."""
+
+    unreachable: tuple[str, ...]  # the nodes that did not respond to `PING` under their name
+
+
+class Pong(NamedTuple):
+    """The reply to `PING`."""
+
+    node: str
