@@ -33,7 +33,10 @@ class SizeEstimator(Protocol):
     """A map that can cheaply estimate the size of a key range."""
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """Return the approximate disk usage of `lo <= key < hi` in bytes, or 0 if unknown."""
+        """Return the approximate disk usage of `lo <= key < hi` in bytes, or 0 if unknown.
+
+        Rows may be missing until the next flush, and deleted rows may count until a compaction.
+        """
         ...
 
 

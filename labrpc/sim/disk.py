@@ -375,7 +375,7 @@ class DriveImage:
 
 
 class SimDisk:
-    """One process's handle to a map on its drive. It implements `Disk`."""
+    """One process's handle to a map on its drive. It implements `Disk` and `SizeEstimator`."""
 
     supports_lazy_rows = True  # but encodes them immediately, so that observers see bytes
     backpressure: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
@@ -396,6 +396,10 @@ class SimDisk:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return the current rows with `lo <= key < hi`, in key order or its reverse."""
         return self._rows.range(lo, hi, reverse=reverse)
+
+    def size(self, lo: bytes, hi: bytes) -> int:
+        """Return the size of the keys and values with `lo <= key < hi`, even if unreadable."""
+        return self._rows.range_size(lo, hi)
 
     def rows(self) -> Sequence[tuple[bytes, bytes]]:
         """Return all rows in no particular order, including unreadable ones."""

@@ -34,6 +34,11 @@ class SortedRows:
         rows = self._rows
         return iter([(key, rows[key]) for key in keys])
 
+    def range_size(self, lo: bytes, hi: bytes) -> int:
+        """Return the size of the keys and values with `lo <= key < hi`. This is not a read."""
+        keys = self._keys[bisect_left(self._keys, lo) : bisect_left(self._keys, hi)]
+        return sum(map(len, keys)) + sum(map(len, map(self._rows.__getitem__, keys)))
+
     def usage_by_prefix(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
         """Return the row count and total size for each key prefix of length `prefix_bytes`.
 

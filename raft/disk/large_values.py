@@ -316,6 +316,8 @@ class LargeValues:
     def size(self, lo: bytes, hi: bytes) -> int:
         """Return the approximate size of the files in a key range."""
         first = lo[:SIZE_PREFIX_BYTES]
+        if len(first) == SIZE_PREFIX_BYTES and hi > first and hi.startswith(first):
+            return self._sizes.get(first, 0)  # one shard, which must not cost a pass over all
         sizes = self._sizes.copy()  # an atomic copy, because the writer thread modifies it
         return sum(size for prefix, size in sizes.items() if first <= prefix < hi)
 

@@ -7,7 +7,7 @@ is injected.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -42,6 +42,7 @@ from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
+from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import LeaderState, MigratingShard
@@ -93,6 +94,7 @@ class _Group(NamedTuple):
     resolver: TransactionResolver
     file_gc: FileGarbageCollector
     sessions: SessionExpiry
+    sizes: StoredSizes
 
     async def close(self) -> None:
         self.server.key_expirer.close()
@@ -243,6 +245,7 @@ class GroupServices:
             TransactionResolver(server, self._get_control_operations),
             FileGarbageCollector(server, self._get_gc_clerk),
             SessionExpiry(server),
+            StoredSizes(machine, replica.store.reader, self.service.metrics.clock),
         )
         self.service.groups[gid] = server
 
@@ -405,6 +408,15 @@ class GroupServices:
     def copied_bytes(self) -> int:
         """Bytes of shard data transferred to the groups led here since startup."""
         return self.service.throttle.charged_bytes
+
+    def stored_bytes(self, gid: GroupId) -> Mapping[int, int]:
+        """Return the estimated bytes on disk of each shard of a group's local replica.
+
+        Incoming and outgoing shards are included. The result is empty for the controller and for a
+        group without a replica here. See `stored_sizes.py` for the cost and accuracy.
+        """
+        group = self.groups.get(gid)
+        return {} if group is None else group.sizes.latest()
 
     def config_number(self, gid: GroupId) -> int:
         """Return the number of the configuration that a group has applied here, or 0 if none."""

@@ -18,7 +18,7 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
-from raft.ports import Disk, Slot, SupportsLazyRows
+from raft.ports import Disk, SizeEstimator, Slot, SupportsLazyRows
 
 
 class Bench(Protocol):
@@ -129,6 +129,29 @@ def test_write_is_readable_immediately(bench: Bench) -> None:
         assert disk.get(b"k") == b"1"
         assert disk.get(b"l") == b"", "an empty value must differ from an absent one"
         assert disk.get(b"m") is None
+        await disk.close()
+
+    bench.run(main())
+
+
+@pytest.mark.parametrize("bench", ["leveldb", "sim"], indirect=True)
+@pytest.mark.parametrize("value_bytes", [1000, 200_000])
+def test_size_of_a_flushed_range_is_close_to_the_size_of_its_rows(
+    bench: Bench, value_bytes: int
+) -> None:
+    async def main() -> None:
+        disk, rng = bench.open(), Random(1)
+        assert isinstance(disk, SizeEstimator)
+        sizes = {b"a" * 28: 400_000, b"b" * 28: 0, b"c" * 28: 1_200_000}
+
+        for prefix, size in sizes.items():
+            rows = range(size // value_bytes)
+            disk.write([(prefix + b"%d" % n, rng.randbytes(value_bytes)) for n in rows])
+        await disk.flush()
+
+        found = {prefix: disk.size(prefix, prefix + b"\xff") for prefix in sizes}
+        assert found == pytest.approx(sizes, rel=0.1, abs=4096)
+        assert disk.size(b"a", b"d") == pytest.approx(1_600_000, rel=0.1)
         await disk.close()
 
     bench.run(main())
