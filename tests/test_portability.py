@@ -49,7 +49,10 @@ PORTABLE = {
         ITIMER_PROF SIGPROF default_int_handler getitimer getsignal raise_signal set_wakeup_fd
         setitimer signal
     """,
-    "fcntl": "F_DUPFD_CLOEXEC F_GETFL F_SETFL LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl flock",
+    "fcntl": """
+        F_DUPFD_CLOEXEC F_GETFL F_GETLK F_SETFL F_UNLCK F_WRLCK LOCK_EX LOCK_NB LOCK_SH LOCK_UN
+        fcntl flock lockf
+    """,
     "resource": """
         RLIMIT_AS RLIMIT_NOFILE RLIM_INFINITY RUSAGE_CHILDREN RUSAGE_SELF getpagesize getrlimit
         getrusage setrlimit
@@ -69,6 +72,7 @@ LINUX_PATHS = {
     "raft/disk/preallocation.py": "the WAL grows with each write",
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
     "shardkv/cli/supervisor.py": "processes are listed with ps",
+    "shardkv/healing/cpu_quotas.py": "there is no CPU quota",
     "shardkv/healing/load_meter.py": "load is measured as CPU time",
     "shardkv/redis/process_usage.py": "INFO reports the peak memory as the current one",
     "shardkv/util/output_files.py": "/dev/fd is recognized too",

@@ -24,8 +24,8 @@ node at or below `TARGET_UTILIZATION`, so they never raise P. Between two steps 
 consolidation reduces the number of groups that are not at their home, and spreading, which moves
 only whole copysets, reduces the sum of the squared copyset counts by at least 2.
 
-Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core,
-another node on that machine would be no faster.
+Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core, or
+for a CPU quota that it shares with other nodes, another node on that machine would be no faster.
 """
 
 from collections import Counter
@@ -48,7 +48,7 @@ class LoopLoad(NamedTuple):
     """The event loop utilization of a live node, as fractions of time."""
 
     busy: float | None  # None if the node's version does not report it
-    waited: float = 0.0  # time spent waiting for a CPU core
+    waited: float = 0.0  # time spent waiting for a CPU core or a shared CPU quota
     machine: str = ""  # "" if unknown
     is_eligible: bool = True  # eligible to lead: its disk is neither full nor slow
 

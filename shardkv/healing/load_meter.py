@@ -3,17 +3,23 @@
 Raft, the store and all connections of a node run on one event loop, so a node can use at most one
 core. Its utilization determines whether it can lead several groups (`leader_placement.py`).
 
-A CPU quota can limit a node to less than that. Time in which the quota stops the node counts as
-busy, but not as waiting for a core: another node on the same machine has a quota of its own, so it
-could take over some of the work.
+A CPU quota can limit a node to less than that (`cpu_quotas.py`). A quota stops idle and busy nodes
+alike, so utilization is relative to the time in which the node was allowed to run. Beyond that, it
+matters whether other nodes share the quota:
+
+- With a quota of its own, a node is at least as busy as the fraction of the quota that it uses. It
+  is not waiting for a core, because another node on the same machine could take over some work.
+- Time in which a shared quota stops the node counts as waiting for a core, because the other nodes
+  under that quota would be no faster.
 """
 
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from time import thread_time
+from time import process_time, thread_time
 from typing import Final, NamedTuple
 
+from shardkv.healing.cpu_quotas import CpuQuotas, QuotaUsage
 from shardkv.healing.leader_placement import SATURATED
 from shardkv.protocol.admin import GroupUtilization, Utilization
 
@@ -24,10 +30,8 @@ SATURATION_SECONDS: Final = 0.2
 CORE_WAIT_MAX: Final = 0.05
 """The fraction of time that an event loop with a core of its own may spend waiting for it."""
 _SCHEDSTAT_FILE: Final = Path("/proc/thread-self/schedstat")
-_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
-_CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
-_THROTTLED_UNITS: Final = {"throttled_time": 1e-9, "throttled_usec": 1e-6}  # cgroup v1 and v2
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
+_QUOTAS: Final = CpuQuotas()
 
 
 class ThreadTimes(NamedTuple):
@@ -35,15 +39,16 @@ class ThreadTimes(NamedTuple):
 
     computing: float
     waiting: float = 0.0  # runnable, but waiting for a core or for the quota
-    throttled: float = 0.0  # the process was stopped by its CPU quota
+    quota: QuotaUsage = QuotaUsage()
+    process: float = 0.0  # the CPU time of all threads of the process
 
 
 class _Load(NamedTuple):
     """How a thread spent an interval, as fractions of it."""
 
-    busy: float  # running or runnable
-    core_wait: float  # waiting for a core, but not for the quota
-    throttled: float
+    busy: float  # running or runnable, relative to what the quotas allow
+    core_wait: float  # waiting for a core or for a shared quota
+    throttled: float  # waiting for a quota of its own
 
 
 class _Sample(NamedTuple):
@@ -107,8 +112,8 @@ class LoadMeter:
 class SaturationGauge:
     """Tells within a fraction of a second whether followers should take over reads.
 
-    The event loop must be nearly always busy, and its limit must be its own core or its CPU quota.
-    If it mainly waits for a core, the followers may be waiting for the same cores, and spreading
+    The event loop must be nearly always busy, and its limit must be its own core or CPU quota.
+    If it mainly waits for a core or a shared quota, the followers may be waiting too, and spreading
     the reads would only split the leader's large ReadIndex rounds into many small ones.
 
     Args:
@@ -134,11 +139,16 @@ class SaturationGauge:
 
 
 def _load_between(first: ThreadTimes, last: ThreadTimes, seconds: float) -> _Load:
-    waited = max(0.0, last.waiting - first.waiting) / seconds
-    throttled = max(0.0, last.throttled - first.throttled) / seconds
-    computed = max(0.0, last.computing - first.computing) / seconds
-    busy = min(1.0, computed + max(waited, throttled))
-    return _Load(busy, max(0.0, waited - throttled), throttled)
+    def rate(before: float, after: float) -> float:
+        return min(1.0, max(0.0, after - before) / seconds)
+
+    waited = rate(first.waiting, last.waiting)
+    stopped = min(waited, rate(first.quota.throttled, last.quota.throttled))
+    shared = min(stopped, rate(first.quota.shared_throttled, last.quota.shared_throttled))
+    wanted = rate(first.computing, last.computing) + waited - stopped
+    quota_used = (last.process - first.process) / seconds / last.quota.own_cores
+    busy = min(1.0, max(wanted / (1 - stopped) if stopped < 1 else 1.0, quota_used))
+    return _Load(busy, min(busy, waited - stopped + shared), stopped - shared)
 
 
 def _thousandths(share: float) -> int:
@@ -151,34 +161,7 @@ def current_thread_times() -> ThreadTimes:
         computing, waiting, _ = _SCHEDSTAT_FILE.read_text().split()
     except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
         return ThreadTimes(thread_time())
-    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9, throttled_seconds())
-
-
-def throttled_seconds(groups: Path = _OWN_CGROUPS, root: Path = _CGROUP_ROOT) -> float:
-    """Return for how long this process's cgroup has been throttled, or 0 if that is unknown.
-
-    Args:
-        groups: The file that lists the process's cgroups.
-        root: The directory under which cgroups are mounted.
-    """
-    for _, controllers, path in (line.split(":", 2) for line in _lines_of(groups)):
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        mount = root / "cpu" if controllers else root
-        # In a container, the mount's root can be the process's own cgroup.
-        lines = _lines_of(mount / path.lstrip("/") / "cpu.stat") or _lines_of(mount / "cpu.stat")
-        for name, _, value in (line.partition(" ") for line in lines):
-            if name in _THROTTLED_UNITS:
-                return int(value) * _THROTTLED_UNITS[name]
-    return 0.0
-
-
-def _lines_of(path: Path) -> list[str]:
-    """Return the lines of a kernel file, or none if this system does not have it."""
-    try:
-        return path.read_text(errors="replace").splitlines()
-    except OSError:
-        return []
+    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9, _QUOTAS.read(), process_time())
 
 
 def machine_id() -> str:

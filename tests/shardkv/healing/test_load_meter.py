@@ -4,6 +4,8 @@ import time
 
 import pytest
 
+from shardkv.healing.cpu_quotas import QuotaUsage
+from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.healing.load_meter import (
     WINDOW_SECONDS,
     LoadMeter,
@@ -11,7 +13,6 @@ from shardkv.healing.load_meter import (
     ThreadTimes,
     current_thread_times,
     machine_id,
-    throttled_seconds,
 )
 from shardkv.protocol.admin import GroupUtilization, Utilization
 
@@ -89,40 +90,66 @@ def test_current_thread_times_measures_cpu_time() -> None:
     assert machine_id() == machine_id()
 
 
-@pytest.mark.parametrize("waiting", [0.0, 0.75])
-def test_a_node_at_its_cpu_quota_is_saturated_but_not_waiting_for_a_core(waiting: float) -> None:
-    times = iter([ThreadTimes(0.0), ThreadTimes(0.25, waiting, throttled=0.75)])
+def own(computing: float, waiting: float, throttled: float, process: float = 0.25) -> ThreadTimes:
+    """Return one second of a node that has a quarter of a core to itself."""
+    return ThreadTimes(computing, waiting, QuotaUsage(throttled, 0.0, 0.25), process)
+
+
+def sharing(computing: float, waiting: float, throttled: float) -> ThreadTimes:
+    """Return one second of a node that shares its quota."""
+    return ThreadTimes(computing, waiting, QuotaUsage(throttled, throttled), computing)
+
+
+def utilization(spent: ThreadTimes) -> Utilization:
+    times = iter([ThreadTimes(0.0), spent])
     meter = LoadMeter(lambda: next(times), dict, "machine")
     meter.measure(0.0)
-
-    assert meter.measure(1.0)[:2] == (1000, 0)
+    return meter.measure(1.0)
 
 
 @pytest.mark.parametrize(
-    ("groups", "directory", "stat"),
+    ("spent", "busy", "waited"),
     [
-        ("0::/pod/node", "pod/node", "usage_usec 9\nthrottled_usec 2000000"),
-        ("2:memory:/a\n1:cpu,cpuacct:/node\n0::/", "cpu/node", "throttled_time 2000000000"),
-        ("1:cpu:/hidden/by/the/container", "cpu", "throttled_time 2000000000"),
+        pytest.param(own(0.25, 0.75, 0.75), 1000, 0, id="at its quota"),
+        pytest.param(own(0.15, 0.3, 1.2), 1000, 0, id="other threads use the rest"),
+        pytest.param(own(0.2, 0.0, 0.0, process=0.2), 800, 0, id="near its quota"),
+        pytest.param(ThreadTimes(0.25, 0.75, QuotaUsage(0.75)), 1000, 0, id="invisible quota"),
+        pytest.param(sharing(0.23, 0.77, 1.21), 1000, 770, id="busy and sharing"),
+        pytest.param(sharing(0.01, 0.69, 1.22), 32, 32, id="idle, woken while throttled"),
+        pytest.param(sharing(0.0, 0.02, 1.19), 0, 0, id="idle and asleep"),
+        pytest.param(sharing(0.0, 1.1, 1.19), 1000, 1000, id="never allowed to run"),
     ],
 )
-def test_throttled_time_is_read_from_either_cgroup_version(tmp_path, groups, directory, stat):
-    own = tmp_path / "own"
-    own.write_text(groups)
-    (tmp_path / directory).mkdir(parents=True)
-    assert throttled_seconds(own, tmp_path) == 0
+def test_utilization_under_a_cpu_quota(spent: ThreadTimes, busy: int, waited: int) -> None:
+    assert utilization(spent)[:2] == (busy, waited)
 
-    (tmp_path / directory / "cpu.stat").write_text(stat)
 
-    assert throttled_seconds(own, tmp_path) == pytest.approx(2)
+@pytest.mark.parametrize(
+    ("leader", "follower", "moves"),
+    [
+        (own(0.25, 0.75, 0.75), own(0.01, 0.0, 0.0, process=0.01), True),
+        (sharing(0.23, 0.77, 1.21), sharing(0.01, 0.69, 1.22), False),
+    ],
+)
+def test_a_leader_at_its_quota_is_relieved_unless_the_quota_is_shared(
+    leader: ThreadTimes, follower: ThreadTimes, moves: bool
+) -> None:
+    reports = {"a": utilization(leader), "b": utilization(follower)}
+    loops = {n: LoopLoad(u.busy / 1000, u.waited / 1000, u.machine) for n, u in reports.items()}
+    groups = [LedGroup(gid, "a", frozenset(loops), {"b": 2}, work=0.5) for gid in (1, 2)]
+
+    assert (next_leader_transfers(groups, loops) is not None) is moves
 
 
 @pytest.mark.parametrize(
     ("spent", "is_saturated"),
     [
         (ThreadTimes(0.9), True),
-        (ThreadTimes(0.25, waiting=0.7, throttled=0.7), True),
-        (ThreadTimes(0.25, waiting=0.7, throttled=0.45), True),
+        (own(0.25, waiting=0.7, throttled=0.7), True),
+        (own(0.25, waiting=0.7, throttled=0.45), True),
+        (sharing(0.23, waiting=0.77, throttled=1.21), False),
+        (sharing(0.01, waiting=0.02, throttled=1.19), False),
+        (sharing(0.9, waiting=0.0, throttled=0.0), True),
         (ThreadTimes(0.76, waiting=0.24), False),
         (ThreadTimes(0.45, waiting=0.5), False),
         (ThreadTimes(0.5), False),
