@@ -140,6 +140,8 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT_NODES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     events.RECENT_EVENTS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    events.SHARE_EVENTS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    events.SENT_BYTES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     # Disk space
     compaction.COMPACT: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing

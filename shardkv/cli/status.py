@@ -44,7 +44,7 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
-from shardkv.diagnosis.events import ASPECTS, UNIQUE_KINDS
+from shardkv.diagnosis.events import UNIQUE_KINDS, aspect_of
 from shardkv.diagnosis.shard_availability import SERVED, describe_unserved
 from shardkv.diagnosis.survey import Survey
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
@@ -98,7 +98,7 @@ DEDUP_SECONDS: Final = 15.0
 It allows for clock skew and propagation delay.
 """
 WATCH_SECONDS: Final = 1.0
-TEXT_CHARACTERS_MAX: Final = 400
+TEXT_CHARACTERS_MAX: Final = 1000
 
 
 async def show_events(request: Request, *, watch: bool) -> None:
@@ -137,10 +137,14 @@ def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str,
     first, *others = logs
     found = list(first)
     times = {event["text"]: _event_time(event) for event in found}
-    states = {_aspect(event): event["is"] for event in found if _aspect(event)}
+    states = {aspect_of(event): event["is"] for event in found if aspect_of(event)}
+    ids = {event["id"] for event in found if "id" in event}
     for event in sorted((event for log in others for event in log), key=_event_time):
-        before, at, aspect = times.get(event["text"]), _event_time(event), _aspect(event)
-        if aspect is not None:
+        before, at, aspect = times.get(event["text"]), _event_time(event), aspect_of(event)
+        if "id" in event:
+            known = event["id"] in ids
+            ids.add(event["id"])
+        elif aspect is not None:
             known = states.get(aspect) == event["is"]
             states[aspect] = event["is"]
         else:
@@ -151,12 +155,6 @@ def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str,
             times[event["text"]] = at
             found.append({key: value for key, value in event.items() if key != "number"})
     return found
-
-
-def _aspect(event: dict[str, Any]) -> tuple[str, str] | None:
-    """Return the node and the property that an event changes, or None for other kinds of events."""
-    what = event.get("is")
-    return (event["node"], ASPECTS[what]) if what in ASPECTS else None
 
 
 def _event_time(event: dict[str, Any]) -> datetime:

@@ -1,15 +1,16 @@
-"""Derive cluster events by comparing node statuses at two points in time, without I/O.
+"""Cluster events and the log that holds them. This module performs no I/O.
 
-An event may be detected several times and in different ways. It has the same *key* each time, which
+An event may be detected several times and by several nodes. It has the same *key* each time, which
 the event log uses for deduplication.
 """
 
+import json
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.protocol.admin import TEXT_CHARACTERS_MAX
 
 EVENTS_MAX: Final = 500
 """The number of past events that a node retains for clients that connect later."""
@@ -21,18 +22,22 @@ ASPECTS: Final = {
     **dict.fromkeys(("silent", "back"), "away"),
     **dict.fromkeys(("full", "roomy"), "room"),
     **dict.fromkeys(("slow", "quick"), "speed"),
+    **dict.fromkeys(("joined", "forgotten"), "registration"),
 }
-"""The aspect of a node (reachability, disk space or disk speed) that each state describes."""
-PROBLEM_STATES: Final = ("silent", "full", "slow")
+"""The aspect of a node that each state describes."""
+NORMAL_STATES: Final = ("back", "roomy", "quick")
+"""The states that a node is assumed to be in until an event says otherwise."""
+
+KINDS: Final = (
+    *("leader", "leaderless", "config", "shard", "node", "members", "replica", "disk"),
+    *("repair", "rebalancing"),
+)
 
 Key = tuple[str | int, ...]
 
 
 class Event(NamedTuple):
-    """A cluster event.
-
-    `kind` is "leader", "leaderless", "config", "shard", "node", "members", "replica" or "disk".
-    """
+    """A cluster event. `kind` is one of `KINDS`."""
 
     key: Key
     kind: str
@@ -40,11 +45,16 @@ class Event(NamedTuple):
     facts: Mapping[str, Any] = {}
 
 
+def unique_event(event_id: str, kind: str, text: str, facts: Mapping[str, Any]) -> Event:
+    """Return an event whose ID is stored with it, and so identifies it after a restart too."""
+    return Event((event_id,), kind, text, {"id": event_id, **facts})
+
+
 class EventLog:
     """The most recent events, numbered from 1.
 
-    Several sources may detect that a node is unresponsive, at slightly different times. Node and
-    disk events are therefore recorded only when the state changes.
+    Several sources may detect that a node is unresponsive, at slightly different times. Node, disk
+    and membership events are therefore recorded only when the state changes.
 
     Args:
         kept: The events saved before the node restarted.
@@ -55,41 +65,48 @@ class EventLog:
     ) -> None:
         self._documents: deque[dict[str, Any]] = deque(map(dict, kept), maxlen=events_max)
         self.last: int = self._documents[-1]["number"] if self._documents else 0
-        self._keys: deque[Key] = deque(maxlen=4 * events_max)
-        self._known: dict[Key, None] = {}
+        self._keys_max = 4 * events_max
+        self._keys: dict[Key, None] = {}  # oldest first
         self._node_states: dict[tuple[str, str], str] = {}  # (node, aspect) -> last state
+        self._voters: dict[str, object] = {}  # gid -> last voters
         for document in self._documents:
-            if document.get("is") in ASPECTS:
-                self._node_states[document["node"], ASPECTS[document["is"]]] = document["is"]
+            self._update_state(document["kind"], document)
+            if "id" in document:
+                self._keys[(str(document["id"]),)] = None
         self._texts = {document["text"] for document in self._documents}
 
     def add(self, events: Iterable[Event], at: str) -> list[Event]:
         """Add the events that are new, and return them. `at` is their formatted timestamp."""
         added = []
         for event in events:
-            if event.key in self._known or not self._is_new_event(event):
+            key = tuple(map(str, event.key))
+            if key in self._keys or (event.kind in UNIQUE_KINDS and event.text in self._texts):
                 continue
-            if len(self._keys) == self._keys.maxlen:
-                del self._known[self._keys[0]]
-            self._keys.append(event.key)
-            self._known[event.key] = None
+            if not self._update_state(event.kind, event.facts):
+                continue
+            if len(self._keys) >= self._keys_max:
+                del self._keys[next(iter(self._keys))]
+            self._keys[key] = None
             self.last += 1
             head = {"number": self.last, "at": at, "kind": event.kind, "text": event.text}
-            self._documents.append({**head, **event.facts})
+            self._documents.append({**head, **event.facts, **head})
             added.append(event)
         return added
 
-    def _is_new_event(self, event: Event) -> bool:
-        if event.kind in UNIQUE_KINDS and event.text in self._texts:
-            return False  # The event was recorded before the node restarted.
-        what = event.facts.get("is", "")
-        if what == "restarted":
-            self._node_states[event.facts["node"], "away"] = "back"
-        if what not in ASPECTS:
+    def has(self, event_id: str) -> bool:
+        """Return whether the `unique_event` with this ID has been recorded recently."""
+        return (event_id,) in self._keys
+
+    def _update_state(self, kind: str, facts: Mapping[str, Any]) -> bool:
+        """Adopt the state that an event reports. Return False if it was already known."""
+        if kind == "members":
+            gid, voters = str(facts.get("gid")), facts.get("voters")
+            known, self._voters[gid] = self._voters.get(gid), voters
+            return known != voters
+        if (aspect := aspect_of(facts)) is None:
             return True
-        at = event.facts["node"], ASPECTS[what]
-        before, self._node_states[at] = self._node_states.get(at), what
-        return before != what if before is not None else what in PROBLEM_STATES
+        before, self._node_states[aspect] = self._node_states.get(aspect), facts["is"]
+        return facts["is"] not in (NORMAL_STATES if before is None else (before,))
 
     def after(self, number: int) -> list[dict[str, Any]]:
         """Return the retained events after `number`.
@@ -99,6 +116,21 @@ class EventLog:
         if number > self.last:
             number = 0
         return [document for document in self._documents if document["number"] > number]
+
+
+def aspect_of(facts: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return the node and the aspect whose state an event reports, or None for other events."""
+    aspect = ASPECTS.get(str(facts.get("is")))
+    return None if aspect is None else (str(facts.get("node")), aspect)
+
+
+def encode_event(fields: Mapping[str, Any]) -> str:
+    """Encode an event's fields as JSON, omitting the lists if they make it too long for an RPC."""
+    text = json.dumps(fields, ensure_ascii=False)
+    if len(text) <= TEXT_CHARACTERS_MAX:
+        return text
+    short = {name: value for name, value in fields.items() if not isinstance(value, list)}
+    return json.dumps(short, ensure_ascii=False)
 
 
 class LocalGroupView(NamedTuple):
@@ -162,91 +194,30 @@ def disk_event(node: str, what: str, *key: int) -> Event:
     return Event(("disk", node, what, *key), "disk", words[what], {"node": node, "is": what})
 
 
-def events_between(before: Statuses, after: Statuses) -> list[Event]:
-    """Return the events between two observations of all nodes."""
-    events: list[Event] = []
-    for name, now in after.items():
-        events += _node_events(name, before.get(name), now, known=name in before)
-    for gid in sorted(_gids(after)):
-        events += _group_events(gid, before, after)
-    config = max((status.config_number for status in after.values() if status), default=0)
-    if config:
-        events.append(_config_event(config))
-    return events
+def joined_event(node: str, *key: int) -> Event:
+    """Return the event for a node that has registered with the controller."""
+    return _node_event(node, "joined", "has joined the cluster", *key)
 
 
-def _node_events(
-    name: str, before: NodeStatus | None, now: NodeStatus | None, *, known: bool
-) -> list[Event]:
-    if now is None:
-        if before is None:
-            return []
-        return [silent_event(name, before.boot, before.uptime_ms)]
-    if before is not None and before.boot != now.boot:
-        return [_node_event(name, "restarted", "has restarted", now.boot)]
-    if known and before is None:
-        return [back_event(name, now.boot, now.uptime_ms)]
-    return [] if known else [_node_event(name, "seen", f"runs version {now.version}", now.boot)]
+def forgotten_event(node: str, *key: int) -> Event:
+    """Return the event for a node that was removed from the controller's directory."""
+    return _node_event(node, "forgotten", "was removed from the cluster", *key)
+
+
+def restarted_event(node: str, version: str, boot: int) -> Event:
+    """Return the event for a new process of a registered node. `boot` identifies the process."""
+    text = f"{node} has restarted and runs version {version}"
+    facts = {"node": node, "is": "restarted", "version": version}
+    return unique_event(f"restart/{node}/{boot:x}", "node", text, facts)
 
 
 def _node_event(name: str, what: str, words: str, *key: int) -> Event:
     return Event(("node", name, what, *key), "node", f"{name} {words}", {"node": name, "is": what})
 
 
-def _group_events(gid: int, before: Statuses, after: Statuses) -> list[Event]:
-    events: list[Event] = []
-    old, new = leader_of(gid, before), leader_of(gid, after)
-    if new is not None:
-        events.append(_leader_event(gid, new[0], new[1].term))
-        if old is not None:
-            events += _membership_events(old[1], new[1])
-            events += _shard_events(old[1], new[1])
-    elif old is not None:
-        events.append(_leaderless_event(gid, old[1].term))
-    for name, status in after.items():
-        replica = status.replica(gid) if status is not None else None
-        if replica is not None and replica.stopped:
-            events.append(_stopped_event(name, gid, replica.stopped))
-    return events
-
-
-def _membership_events(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
-    voters = [member.node for member in new.voters]
-    if voters == [member.node for member in old.voters]:
-        return []
-    return [_members_event(new.gid, voters, new.membership_at)]
-
-
 def _members_event(gid: int, voters: Sequence[str], at: int) -> Event:
     facts = {"gid": gid, "voters": list(voters)}
     return Event(("members", gid, at), "members", f"group {gid} is {', '.join(voters)} now", facts)
-
-
-def _shard_events(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
-    """Return events for shards whose phase changed, one per new phase and peer group."""
-    before = {shard.shard: shard for shard in old.shards}
-    moved: dict[tuple[str, int], list[int]] = {}
-    for shard in new.shards:
-        was = before.pop(shard.shard, None)
-        if was is None or was.phase != shard.phase:
-            moved.setdefault((shard.phase, shard.peer), []).append(shard.shard)
-    if before:
-        moved["gone", 0] = sorted(before)
-    return [_shards_event(new, phase, other, shards) for (phase, other), shards in moved.items()]
-
-
-def _shards_event(group: ReplicaStatus, phase: str, other: int, shards: list[int]) -> Event:
-    named = f"shard {shards[0]}" if len(shards) == 1 else f"{len(shards)} shards"
-    verb = "is" if len(shards) == 1 else "are"
-    words = f"gone from group {group.gid}" if phase == "gone" else f"{phase} at group {group.gid}"
-    beside = f", {'from' if phase == 'arriving' else 'to'} group {other}" if other else ""
-    facts = {"gid": group.gid, "phase": phase, "other": other or None, "shards": shards}
-    return Event(
-        ("shard", group.gid, phase, group.config_number, *shards),
-        "shard",
-        f"{named} {verb} {words}{beside}",
-        facts | {"config": group.config_number},
-    )
 
 
 def _leaderless_event(gid: int, term: int) -> Event:
@@ -272,7 +243,3 @@ def _stopped_event(node: str, gid: int, why: str) -> Event:
 
 def _config_event(number: int) -> Event:
     return Event(("config", number), "config", f"configuration {number}", {"config": number})
-
-
-def _gids(seen: Statuses) -> dict[int, None]:
-    return {r.gid: None for status in seen.values() if status for r in status.replicas}

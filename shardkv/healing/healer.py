@@ -59,6 +59,7 @@ from shardkv.healing.cluster_view import (
     leader_counts,
     node_health,
 )
+from shardkv.healing.decision_events import DecisionEvents
 from shardkv.healing.growth import serving_groups
 from shardkv.healing.heartbeats import LocalNodeState, full_heartbeat, serve_heartbeats
 from shardkv.healing.observations import BEAT_SECONDS, ClusterObserver, StartedChange
@@ -141,6 +142,8 @@ class Healer:
         controller: ControllerClient,
         policy: HealPolicy,
     ) -> None:
+        self.decisions = DecisionEvents(host.node, lambda _: None, asyncio.get_running_loop().time)
+        """Reports the steps. A node that has an event log replaces it."""
         self._host = host
         self._transport = transport
         self._directory = view
@@ -251,6 +254,8 @@ class Healer:
         """Execute the step chosen by the poll at time `now`."""
         loop = asyncio.get_running_loop()
         log.info("healing: %s", describe(step))
+        decisions = self.decisions
+        decisions.on_start(step)
         if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
             group = self._cluster_view.group(step.gid)
             assert group is not None, "a step must refer to an observed group"
@@ -273,8 +278,10 @@ class Healer:
         try:
             await execute_step(step, self._transport, view, self._controller)
             self._step_history.append(describe(step))
+            decisions.on_end(step, None)
         except (ShardKVError, ShardCtrlerError) as error:  # The next poll shows the outcome.
             log.info("healing: %s: %s", describe(step), error)
+            decisions.on_end(step, error)
             observer.failed_at |= dict.fromkeys(gids_of(step), loop.time())
         observer.polled_at = loop.time()
         if observer.polled_at - now > STEP_SECONDS_MAX:

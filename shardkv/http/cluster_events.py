@@ -1,9 +1,11 @@
 """The cluster monitor, which polls all nodes and broadcasts the results to `/events` clients.
 
-Without clients, the monitor does not poll other nodes, so an idle cluster stays idle. The event log
-is maintained regardless (`shardkv/node/event_log.py`). With clients, the monitor polls all nodes
-once per second, and all clients share the result. During a shard migration it polls 4 times per
-second, so that the migration's phases are visible.
+Without clients, the monitor does not poll other nodes, so an idle cluster stays idle. With clients,
+it polls all nodes once per second, and all clients share the result. During a shard migration it
+polls 4 times per second, so that the migration's phases are visible.
+
+The monitor only reads the event log (`shardkv/node/event_log.py`), so the log is the same whether
+or not a client is connected.
 """
 
 import asyncio
@@ -17,7 +19,7 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_balance
-from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
+from shardkv.diagnosis.events import EventLog
 from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS, encode_json
@@ -59,11 +61,9 @@ class MonitorContext(NamedTuple):
     status: Callable[[], NodeStatus]
     load: Callable[[], NodeLoad]
     storage: Callable[[], Awaitable[NodeStorage]]
-    replicas: Callable[[], Iterable[LocalGroupView]]
     view: Callable[[], View | None]
     transport: Transport
-    events: EventLog | None = None
-    """The node's event log. If None, the monitor keeps a private log for its own lifetime."""
+    events: EventLog
     locations: Callable[[], Iterable[NodeLocation]] = tuple
     hint_status: Callable[[], HintQueueStatus | None] = lambda: None
 
@@ -85,7 +85,7 @@ class ClusterMonitor:
     """
 
     def __init__(self, context: MonitorContext, when: Callable[[], str]) -> None:
-        self.events = context.events if context.events is not None else EventLog()
+        self.events = context.events
         self.watchers = 0
         self._context = context
         self._timestamp = when
@@ -93,7 +93,6 @@ class ClusterMonitor:
         self._last_wanted = float("-inf")
         self._fast_poll_until = float("-inf")
         self._config = 0
-        self._local: dict[int, LocalGroupView] = {}
         self._sample: Sample | None = None
         self._recent_samples: deque[Sample] = deque()
         """The samples of the last second, because rates are computed over at least 1 second."""
@@ -164,11 +163,8 @@ class ClusterMonitor:
         while True:
             view = context.view()
             number = 0 if view is None else int(view.config.number)
-            if events := self._changed_replicas():
-                self.events.add(local_events(context.node, events, 0), self._timestamp())
             now = self._loop.time()
             if number != self._config:
-                self.events.add(local_events(context.node, (), number), self._timestamp())
                 self._config, self._fast_poll_until = number, now + FAST_PERIOD_SECONDS
             wanted = self.watchers or now - self._last_wanted < LINGER_SECONDS
             pause = FAST_POLL_SECONDS if now < self._fast_poll_until else POLL_SECONDS
@@ -179,11 +175,6 @@ class ClusterMonitor:
             # Wake more often than the polling interval, so that clients see a new configuration
             # promptly.
             await asyncio.sleep(FAST_POLL_SECONDS if wanted else POLL_SECONDS)
-
-    def _changed_replicas(self) -> list[LocalGroupView]:
-        """Return the local replicas whose state has changed since the last call."""
-        before, self._local = self._local, {one.gid: one for one in self._context.replicas()}
-        return [one for one in self._local.values() if before.get(one.gid) != one]
 
     async def _poll(self) -> None:
         """Poll all nodes. Concurrent callers share a single poll."""
@@ -230,8 +221,6 @@ class ClusterMonitor:
             hint_queues,
             await fetch_balance(context.transport, seen, RPC_SECONDS),
         )
-        if self._sample is not None:
-            self.events.add(events_between(self._sample.seen, sample.seen), self._timestamp())
         self._sample = sample
         self._number += 1
         self._document = cluster_document(

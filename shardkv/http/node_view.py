@@ -11,7 +11,7 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.admin.replication_factor import desired_replication, under_replication_warnings
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import NodeDatabases
-from shardkv.diagnosis.events import EventLog, LocalGroupView
+from shardkv.diagnosis.events import EventLog
 from shardkv.diagnosis.shard_availability import unserved_here
 from shardkv.healing.healer import Healer
 from shardkv.http.cluster_events import MonitorContext
@@ -92,8 +92,6 @@ class RunningNode(NamedTuple):
             start.status,
             start.load,
             start.storage,
-            # An event recorder already tracks the local replicas.
-            self._replicas if recorder is None else tuple,
             lambda: self.view,
             start.transport,
             EventLog() if recorder is None else recorder.events,
@@ -145,13 +143,3 @@ class RunningNode(NamedTuple):
         if view is None or gid not in (CONTROLLER, *view.config.groups):
             return 0
         return desired_replication(view.directory).of(gid)
-
-    def _replicas(self) -> Iterable[LocalGroupView]:
-        for gid, replica in sorted(self.host.replicas.items()):
-            leader = replica.leader
-            yield LocalGroupView(
-                gid,
-                replica.core.term,
-                "" if leader is None else str(leader.node),
-                replica.stop_reason or "",
-            )

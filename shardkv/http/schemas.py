@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from shardkv.diagnosis.events import KINDS
 from shardkv.limits import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
@@ -316,17 +317,11 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "format": "date-time",
                 "description": "When the event was observed.",
             },
-            "kind": {
-                "enum": [
-                    "leader",
-                    "leaderless",
-                    "config",
-                    "shard",
-                    "node",
-                    "members",
-                    "replica",
-                    "disk",
-                ]
+            "kind": {"enum": list(KINDS)},
+            "id": {
+                "type": "string",
+                "description": "Identifies a restart, decision or migration event in the logs of "
+                "all nodes.",
             },
             "text": {"type": "string", "description": "Human-readable description."},
         },

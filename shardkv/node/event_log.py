@@ -3,6 +3,7 @@
 An idle node must not poll its peers for this, so it uses information that it receives anyway:
 
 - The local replicas know their groups' leaders and voters, and whether they have stopped.
+- The controller's directory shows which nodes have joined or were removed.
 - The controller's leader requests a heartbeat from every node each second (`healing/healer.py`), so
   it knows which nodes are unresponsive and which disks are full or slow. It sends changes to each
   other node in one RPC. A new leader sends the state of all nodes, because a change may have gone
@@ -10,38 +11,61 @@ An idle node must not poll its peers for this, so it uses information that it re
 - Without a controller leader, no such reports arrive. A node then polls the others itself,
   infrequently, starting a few seconds after one of its groups has lost its leader.
 
+A node sends the events that others cannot observe to all of them (`event_outbox.py`): its own join
+or restart, the changes in its replicas, the decisions of its healer (`healing/decision_events.py`)
+and the outcome of migrations (`migration_monitor.py`). Nothing else writes to the event log.
+
 The recorder also detects possible changes in the node's readiness. The gRPC health check must agree
 with `/readyz`, and unlike `/readyz`, it has to be updated explicitly.
 """
 
 import asyncio
-import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from labrpc.errors import RpcError
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
-from shardctrler.types import View
+from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
     LocalGroupView,
     back_event,
     disk_event,
+    encode_event,
+    forgotten_event,
+    joined_event,
     local_events,
+    restarted_event,
     silent_event,
 )
 from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, STATE_AGE_MS_MAX
 from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.cluster_view import NodeView
+from shardkv.healing.decision_events import DecisionEvents
+from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message
+from shardkv.node.migration_monitor import MigrationMonitor
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Done, Nothing, rpc_handler
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import EVENTS, RECENT_EVENTS, Events, NodeEvent, RecentEvents
+from shardkv.protocol.events import (
+    EVENTS,
+    RECENT_EVENTS,
+    SENT_BYTES,
+    SHARE_EVENTS,
+    Events,
+    NodeEvent,
+    RecentEvents,
+    SentBytesReply,
+    SentBytesRequest,
+    SharedEvents,
+)
+from shardkv.server.config_feed import ConfigFeed
+from shardkv.version import __version__
 
 log = logging.getLogger("shardkv.noticing")
 
@@ -51,6 +75,11 @@ UNRESPONSIVE_SECONDS: Final = 3.0
 HEALTH_POLL_SECONDS: Final = 10.0
 """Interval at which the nodes are polled while a group has no leader."""
 SEND_TIMEOUT_SECONDS: Final = 1.0
+LEADERLESS_SECONDS: Final = 2.0
+"""How long a node tries to tell the others that a group has no leader.
+
+If it cannot reach them, it is probably the only node that has lost contact with the leader.
+"""
 
 
 class NodeCondition(NamedTuple):
@@ -66,12 +95,16 @@ class RecorderContext(NamedTuple):
 
     node: str
     host: Host
-    view: Callable[[], View | None]
+    feed: ConfigFeed
     nodes: Callable[[], Sequence[NodeView]]
     """Returns the health of all nodes if this node leads the controller, otherwise ()."""
     transport: Transport
     format_time: Callable[[float], str]
     """Formats the time that was the given number of seconds ago."""
+    boot: int
+    """A random ID of this process."""
+    sent_bytes: Mapping[int, int]
+    """The bytes of shard data that this process has sent, by configuration number."""
     locations: Callable[[], Iterable[NodeLocation]] = tuple
 
 
@@ -105,29 +138,46 @@ class EventRecorder:
         self._leaderless_since: float | None = None
         self._requested_at = float("-inf")
         self._last_saved = events.last
-        self._task: asyncio.Task[None] | None = None
+        self._created_at = self._loop.time()
+        self._registered: frozenset[str] | None = None
+        self._outbox = EventOutbox(context.transport, self._peers)
+        self._migrations = MigrationMonitor(
+            context.feed, context.transport, events, leads=self._leads, record=self._publish
+        )
+        self.decisions = DecisionEvents(
+            f"{context.node}/{context.boot:x}", self._publish, self._loop.time
+        )
+        """The listener for the steps of this node's healer."""
+        self._tasks: list[asyncio.Task[None]] = []
 
     def serve(self) -> None:
-        """Register the RPCs that receive events from the controller and list them."""
+        """Register the RPCs that receive events from other nodes and list them."""
 
         async def receive_events(recent: RecentEvents) -> Done:
             self._record_events(recent.events)
             return Done()
 
         async def events(_: Nothing) -> Events:
-            return Events(tuple(map(_encode_event, self.events.after(0))))
+            return Events(tuple(map(encode_event, self.events.after(0))))
 
         self._context.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
         self._context.transport.serve(EVENTS, rpc_handler(Nothing, events))
+        self._context.transport.serve(SHARE_EVENTS, rpc_handler(SharedEvents, self._handle_shared))
+        self._context.transport.serve(SENT_BYTES, rpc_handler(SentBytesRequest, self._handle_sent))
 
     def start(self) -> None:
-        self._task = start_supervised_task(self._run, "the event recorder failed")
+        self._tasks = [
+            start_supervised_task(self._run, "the event recorder failed"),
+            start_supervised_task(self._outbox.run, "sending events to other nodes failed"),
+            start_supervised_task(self._migrations.run, "the migration monitor failed"),
+        ]
 
     async def close(self) -> None:
-        await cancel_and_wait(self._task)
+        await cancel_and_wait(*self._tasks)
 
     async def _run(self) -> None:
         while True:
+            self._check_directory()
             if self._check_local_state():
                 await self._check_readiness()
             await self._broadcast_health_changes()
@@ -137,12 +187,68 @@ class EventRecorder:
                 self._last_saved = self.events.last
             await asyncio.sleep(POLL_SECONDS)
 
+    # Events that are shared between nodes
+
+    def _publish(self, event: Event, ago: float = 0.0, retain: float = RETAIN_SECONDS) -> None:
+        """Record an event and, if it is new, send it to the other nodes."""
+        if self.events.add([event], self._context.format_time(ago)):
+            self._outbox.add(event, ago=ago, retain=retain)
+
+    async def _handle_shared(self, shared: SharedEvents) -> Done:
+        try:
+            events = [(from_message(message), message.ago_ms) for message in shared.events]
+        except ValueError as error:
+            raise Refused("INVALID_ARGUMENT", f"invalid event: {error}") from None
+        for event, ago_ms in events:
+            ago = min(ago_ms / 1000, 2 * RETAIN_SECONDS)
+            self.events.add([event], self._context.format_time(ago))
+        return Done()
+
+    async def _handle_sent(self, request: SentBytesRequest) -> SentBytesReply:
+        first = self._context.feed.first_view
+        is_complete = first is not None and first.config.number < request.config
+        return SentBytesReply(self._context.sent_bytes.get(request.config, 0), int(is_complete))
+
+    def _peers(self) -> dict[str, str]:
+        view = self._context.feed.view
+        addresses = {} if view is None else view.directory.client_addresses()
+        return {node: to for node, to in addresses.items() if to and node != self._context.node}
+
+    def _leads(self) -> bool:
+        replica = self._context.host.replicas.get(CONTROLLER)
+        return replica is not None and replica.is_leader
+
+    # Events from the controller's directory
+
+    def _check_directory(self) -> None:
+        """Record the nodes that have joined or were removed since this process first asked.
+
+        A node registers only after it has read the directory, so it always observes its own join,
+        and a process that finds its name there has restarted.
+        """
+        context = self._context
+        first, view = context.feed.first_view, context.feed.view
+        if first is None or view is None:
+            return
+        if self._registered is None:
+            self._registered = frozenset(first.directory.nodes)
+            if context.node in self._registered:
+                restarted = restarted_event(context.node, __version__, context.boot)
+                self._publish(restarted, ago=self._loop.time() - self._created_at)
+        before, self._registered = self._registered, frozenset(view.directory.nodes)
+        version = view.directory.version
+        joined = [joined_event(node, version) for node in sorted(self._registered - before)]
+        gone = [forgotten_event(node, version) for node in sorted(before - self._registered)]
+        self.events.add([*joined, *gone], context.format_time(0.0))
+        if context.node in self._registered - before:  # for the nodes that are down
+            self._outbox.add(joined_event(context.node, version))
+
     # Events from the local replicas
 
     def _check_local_state(self) -> bool:
         """Record local changes, and return whether the node's readiness may have changed."""
         context = self._context
-        view = context.view()
+        view = context.feed.view
         number = 0 if view is None else int(view.config.number)
         version = 0 if view is None else view.directory.version
         condition: list[object] = [number, version]
@@ -157,8 +263,8 @@ class EventRecorder:
             condition.append((gid, leaderless, replica.stop_reason, current))
         if self._local != before:
             updated = [one for gid, one in self._local.items() if before.get(gid) != one]
-            events = local_events(context.node, updated, 0, before)
-            self.events.add(events, context.format_time(0.0))
+            for event in local_events(context.node, updated, 0, before):
+                self._record_local(event)
         if self._condition[:1] != (number,):
             self.events.add(local_events(context.node, (), number), context.format_time(0.0))
         if any(not one.leader and not one.stopped for one in self._local.values()):
@@ -167,6 +273,17 @@ class EventRecorder:
             self._leaderless_since = self.survey = None
         changed, self._condition = self._condition != tuple(condition), tuple(condition)
         return changed
+
+    def _record_local(self, event: Event) -> None:
+        """Record an event about a local replica, and share it unless the replica may be lagging."""
+        if event.kind == "leaderless":
+            self._publish(event, retain=LEADERLESS_SECONDS)
+        elif (
+            event.kind == "replica" or self._local[event.facts["gid"]].leader == self._context.node
+        ):
+            self._publish(event)
+        else:
+            self.events.add([event], self._context.format_time(0.0))
 
     # Events from the controller's leader
 
@@ -188,7 +305,7 @@ class EventRecorder:
                 condition = before._replace(silent=True)
             self._node_conditions[node.node] = condition
             node_events += _health_events(node, before, condition)
-        view = self._context.view()
+        view = self._context.feed.view
         if not node_events or view is None:
             return
         self._record_events(node_events)
@@ -218,7 +335,7 @@ class EventRecorder:
         if now - since < UNRESPONSIVE_SECONDS or now - self._requested_at < HEALTH_POLL_SECONDS:
             return
         self._requested_at = now
-        view = self._context.view()
+        view = self._context.feed.view
         known = [] if view is None else [at.client for at in view.directory.nodes.values()]
         locations = tuple(self._context.locations())
         found = await survey(self._context.transport, filter(None, known), locations)
@@ -295,11 +412,3 @@ def _to_event(node_event: NodeEvent, number: int) -> Event:
             return disk_event(node_event.node, node_event.kind, number)
         case _:
             return back_event(node_event.node, number)
-
-
-def _encode_event(document: Mapping[str, Any]) -> str:
-    """Encode an event as JSON, omitting its list of shards if that makes it too long."""
-    text = json.dumps(document, ensure_ascii=False)
-    if len(text) <= admin.TEXT_CHARACTERS_MAX:
-        return text
-    return json.dumps({key: value for key, value in document.items() if key != "shards"})

@@ -57,6 +57,8 @@ class ConfigFeed:
 
     def __init__(self, controller: Controller, rng: Random) -> None:
         self.view: View | None = None
+        self.first_view: View | None = None
+        """The first view that this process received."""
         self.last_response_at = -inf
         """The loop time of the controller's last response, in seconds."""
         self._controller = controller
@@ -165,6 +167,8 @@ class ConfigFeed:
         ):
             return False  # an outdated or unchanged view
         self.view = view
+        if before is None:
+            self.first_view = view
         self._cache_config(view.config)
         for listener in list(self._listeners):
             listener()

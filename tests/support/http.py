@@ -14,6 +14,7 @@ from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
+from shardkv.diagnosis.events import EventLog
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.login import UiSessions
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
@@ -23,11 +24,13 @@ from shardkv.http.status import Warnings, no_warnings
 from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.node.event_log import EventRecorder
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
 from shardkv.server.request_metrics import node_load
 from simulator.cluster import CLUSTER, SimCluster, SimNode
+from tests.support.events import start_recorder
 
 T = TypeVar("T")
 
@@ -238,6 +241,7 @@ class SimFront:
         table: UserTable = OPEN,
         warnings: Warnings = no_warnings,
         seed: int = 1,
+        recorder: EventRecorder | None = None,
         **settings: Any,
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -278,7 +282,9 @@ class SimFront:
         )
         local = node.assembly.local_reads()
         clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(seed), local=local)
-        self._runs = RunningNode(starting, clerk, node.host, node.assembly, healer=node.healer)
+        self._runs = RunningNode(
+            starting, clerk, node.host, node.assembly, event_recorder=recorder, healer=node.healer
+        )
         self.front.run(self._runs)
         self.http = HttpClient(self.front.app)
 
@@ -356,7 +362,11 @@ def with_world(
             while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
         nodes = list(cluster.nodes.values())[:fronts]
-        doors = [SimFront(node, directory, **settings) for node in nodes]
+        recorders = [start_recorder(node, EventLog()) for node in nodes]
+        doors = [
+            SimFront(node, directory, recorder=recorder, **settings)
+            for node, recorder in zip(nodes, recorders, strict=True)
+        ]
         for node in nodes:
             assert node.assembly is not None
             async with asyncio.timeout(20):
@@ -365,8 +375,8 @@ def with_world(
         try:
             return await story(World(cluster, doors))
         finally:
-            for door in doors:
-                await door.close()
+            for service in (*doors, *recorders):
+                await service.close()
             await clerk.close()
             await client.close()
 

@@ -44,6 +44,8 @@ admin.load           USER     ANSWERED
 admin.locks          OPERATE  ANSWERED
 admin.news           OPERATE  UNREGISTERED
 admin.past           USER     UNREGISTERED
+admin.sent_bytes     OPERATE  UNREGISTERED
+admin.share_events   OPERATE  UNREGISTERED
 admin.silent         OPERATE  DEFERRED
 admin.speaks         USER     DEFERRED
 admin.standing       OPERATE  DEFERRED

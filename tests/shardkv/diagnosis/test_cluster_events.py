@@ -10,7 +10,7 @@ from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address, CallHandler
 from raft.types import NodeId
-from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardctrler.types import Directory, NodeAddresses, ShardConfig, View, first_config
 from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.status import merge_event_logs
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
@@ -65,13 +65,19 @@ class World:
 
     def _noticing(self, name: str, view: View) -> EventRecorder:
         loop = asyncio.get_running_loop()
+
+        async def config(number: int) -> ShardConfig:
+            return view.config
+
         around = RecorderContext(
             name,
             SimpleNamespace(replicas={}),  # type: ignore[arg-type]
-            lambda: view,
+            SimpleNamespace(view=view, first_view=None, config=config),  # type: ignore[arg-type]
             lambda: self.nodes[name],
             self.net.at(name),
             lambda ago: f"{loop.time() - ago:.0f}",
+            boot=1,
+            sent_bytes={},
         )
 
         async def judge() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
-from shardkv.diagnosis.events import Event, EventLog, LocalGroupView, events_between, local_events
+from shardkv.diagnosis.events import Event, EventLog, LocalGroupView, local_events
 from shardkv.http.browser_origin import CONFIRM
 from shardkv.http.cluster import BUCKETS, Sample, cluster_document
 from shardkv.http.cluster_events import LINGER_SECONDS
@@ -75,10 +75,6 @@ def held(gid: int, phase: str, other: int | None, **more: Any) -> dict[str, Any]
 
 def health(name: str, state: str, quick: int = 1) -> NodeHealth:
     return NodeHealth(name, state, 0, 1, quick, 0, 0)
-
-
-def texts(events: list[Event]) -> list[str]:
-    return [event.text for event in events]
 
 
 def test_cluster_document_shows_leaders_lag_and_shard_placement() -> None:
@@ -170,47 +166,12 @@ def test_cluster_latency_percentiles_merge_all_nodes() -> None:
     assert document["nodes"][2]["read_ms"] == {"p50": None, "p99": None}
 
 
-def test_events_are_derived_from_two_consecutive_polls() -> None:
-    before = {
-        "n1": node("n1", replica(1, "leader", shards=(ShardStatus(0, "serving", 0, ""),))),
-        "n2": node("n2"),
-        "n3": node("n3", boot=1),
-        "n4": None,
-    }
-    after = {
-        "n1": node(
-            "n1",
-            replica(1, "leader", term=5, shards=(ShardStatus(0, "leaving", 2, ""),)),
-            config_number=3,
-        ),
-        "n2": None,
-        "n3": node("n3", boot=2),
-        "n4": node("n4"),
-        "n5": node("n5"),
-    }
-
-    assert texts(events_between(before, after)) == [
-        "n2 is not responding",
-        "n3 has restarted",
-        "n4 is responding again",
-        "n5 runs version 1",
-        "n1 leads group 1 in term 5",
-        "shard 0 is leaving at group 1, to group 2",
-        "configuration 3",
-    ]
-    without = {"n1": node("n1", replica(1, "follower", leader="", stopped="broken"))}
-    assert texts(events_between(before, without))[:2] == [
-        "group 1 has no leader",
-        "the replica of group 1 on n1 has stopped",
-    ]
-
-
 def test_event_log_deduplicates_events_across_sources() -> None:
     log = EventLog(events_max=3)
     log.add(
         local_events("n1", [LocalGroupView(1, 4, "n1", ""), LocalGroupView(2, 1, "", "")], 2), "t1"
     )
-    log.add(events_between({"n1": node("n1")}, {"n1": node("n1", replica(1, "leader"))}), "t2")
+    log.add(local_events("n2", [LocalGroupView(1, 4, "n1", "")], 2), "t2")
 
     assert [(e["number"], e["at"], e["kind"]) for e in log.after(0)] == [
         (1, "t1", "leader"),
@@ -256,7 +217,8 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         assert (last["owner"], last["phase"]) == (3 - owner, "serving")
         logged = [data["text"] for kind, data in received if kind == "log"]
         assert "configuration 2" in logged
-        assert any(f"shard 0 is serving at group {3 - owner}" in text for text in logged), logged
+        (summary,) = [data for kind, data in received if kind == "log" and data["kind"] == "shard"]
+        assert (summary["shards"], summary["from"], summary["to"]) == ([0], [owner], [3 - owner])
 
         again = await http.ask("GET", "/events", headers={"last-event-id": "1"}, read_seconds=0.5)
         resumed = [data["number"] for kind, data in messages(again.body) if kind == "log"]
@@ -286,7 +248,6 @@ def test_dead_node_is_shown_as_unresponsive_and_loses_its_leaderships(tmp_path: 
         assert shown["state"] == "silent"
         assert shown["last_seen_seconds"] > 3
         assert all(group["leader"] not in (None, victim) for group in last["groups"])
-        assert f"{victim} is not responding" in [d["text"] for k, d in received if k == "log"]
 
     with_world(tmp_path, story, fronts=3)
 

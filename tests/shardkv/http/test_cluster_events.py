@@ -10,6 +10,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardkv.diagnosis.events import EventLog
 from shardkv.http.cluster import Sample
 from shardkv.http.cluster_events import LINGER_SECONDS, POLL_SECONDS, ClusterMonitor, MonitorContext
 from shardkv.protocol import admin
@@ -32,7 +33,7 @@ class Cluster:
         nodes = {NodeId(name): NodeAddresses(f"{name}:1", "") for name in ("n1", "n2", "n3")}
         view = View(first_config(4), Directory(1, {}, nodes))
         around = MonitorContext(
-            "n1", lambda: STATUS, lambda: LOAD, stored, tuple, lambda: view, self
+            "n1", lambda: STATUS, lambda: LOAD, stored, lambda: view, self, EventLog()
         )  # type: ignore[arg-type]
         self.watching = ClusterMonitor(around, lambda: "now")
 
