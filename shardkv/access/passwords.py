@@ -196,7 +196,8 @@ class GuessCounters:
     def retry_after(self, source: GuessSource, now: float) -> float:
         """Return the seconds until the next guess is allowed, or 0 if it is allowed now."""
         backlog = self._empty_at.get(source, now) - now
-        return max(0.0, backlog - (GUESSES_MAX - 1) * GUESS_SECONDS)
+        # Floating-point error must not reject the last allowed guess.
+        return max(0.0, round(backlog - (GUESSES_MAX - 1) * GUESS_SECONDS, 6))
 
     def add(self, source: GuessSource, now: float) -> None:
         """Count one guess."""
