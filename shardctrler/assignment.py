@@ -6,17 +6,24 @@ concurrent change of the directory takes precedence.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt, Join
+from shardctrler.growth import DISCARDED, with_filling
 from shardctrler.machine import dry_run
 from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, next_config
 
 
-def move_shards_command(view: View, moves: Mapping[int, int]) -> Adopt:
-    """Return the command that gives each shard in `moves` to a group of the configuration."""
+def move_shards_command(
+    view: View, moves: Mapping[int, int], filled: Collection[int] = ()
+) -> Adopt:
+    """Return the command that gives each shard in `moves` to a group of the configuration.
+
+    Args:
+        filled: The filling groups whose share is complete afterward.
+    """
     config, directory = view
     assert config.groups.keys() >= set(moves.values()), "shards move only to joined groups"
     known = {
@@ -24,7 +31,38 @@ def move_shards_command(view: View, moves: Mapping[int, int]) -> Adopt:
     }
     owners = [GroupId(moves.get(shard, gid)) for shard, gid in enumerate(config.shards)]
     groups = {gid: known[gid] for gid in config.groups}
+    directory = with_filling(directory, filled, filling=False)
     return Adopt(View(next_config(config, owners, groups, known), directory))
+
+
+def discard_groups_command(view: View, gids: Collection[int]) -> Adopt:
+    """Return the command that retires the IDs of groups that have never joined.
+
+    It creates a configuration in which no shard moves, so that it conflicts with a concurrent join.
+    """
+    config, directory = move_shards_command(view, {}).view
+    assert directory.groups.keys().isdisjoint(gids), "a group that has joined may hold data"
+    groups = {**directory.groups, **{GroupId(gid): DISCARDED for gid in gids}}
+    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+
+
+def join_with_shards_command(
+    view: View, join: Join, moves: Mapping[int, int], filling: Collection[int]
+) -> Join | Adopt:
+    """Return a command that joins groups and moves exactly the shards in `moves` to them.
+
+    The plain `Join` is returned if it would be rejected.
+
+    Args:
+        filling: The groups that will receive more shards later.
+    """
+    after = dry_run(view, join)
+    if not isinstance(after, View):
+        return join
+    owners = tuple([GroupId(moves.get(at, gid)) for at, gid in enumerate(view.config.shards)])
+    directory = Directory(view.directory.version, after.directory.groups, view.directory.nodes)
+    directory = with_filling(directory, filling, filling=True)
+    return Adopt(View(replace(after.config, shards=owners), directory))
 
 
 def join_command(view: View, join: Join) -> Join | Adopt:
@@ -40,10 +78,10 @@ def join_command(view: View, join: Join) -> Join | Adopt:
     moved = [to for old, to in zip(owners, after.config.shards, strict=True) if old != to]
     if NO_GROUP in owners or set(moved) <= set(new):
         return join
-    counts = Counter(owners)
+    counts, moves = Counter(owners), {}
     for gid in new * (len(owners) // len(after.config.groups)):
         largest = min(counts, key=lambda old: (-counts[old], old))
         counts[largest] -= 1
-        owners[owners.index(largest)] = gid
-    directory = Directory(view.directory.version, after.directory.groups, view.directory.nodes)
-    return Adopt(View(replace(after.config, shards=tuple(owners)), directory))
+        shard = owners.index(largest)
+        owners[shard] = moves[shard] = gid
+    return join_with_shards_command(view, join, moves, ())

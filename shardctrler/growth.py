@@ -1,10 +1,20 @@
-"""The automatic scale-out setting: whether new nodes are given groups without an operator.
+"""What the controller stores for automatic scale-out.
 
-It is stored in a reserved directory record, for the same reasons as the replication factors
-(`replication_factor.py`). A cluster without the record was created by an older version and does not
-scale out automatically.
+It is stored in directory records of retired groups, for the same reasons as the replication factors
+(`replication_factor.py`). Older versions keep these records without interpreting them.
+
+===================  ==========================================================================
+gid                  version
+===================  ==========================================================================
+2**34 + 1            1 if scale-out is automatic, 2 if not. A cluster without the record was
+                     created by an older version and does not scale out automatically.
+2**36 + a group ID   1 while the group is *filling*: it has received only part of its share of
+                     the shards. 0 afterward.
+the group's own ID   2**62, if the group was *discarded* before it ever joined
+===================  ==========================================================================
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from raft.types import GroupId
@@ -14,6 +24,9 @@ from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _GROWTH: Final = GroupId(RECOVERY_MARKER_GID + 1)
 _AUTOMATIC, _MANUAL = 1, 2
+_FILLING: Final = 2**36
+DISCARDED: Final = GroupRecord(RETIRED, 2**62, ())
+"""The record of a discarded group. An abandoned group's version is a log index, which is lower."""
 
 
 def auto_grow_enabled(directory: Directory) -> bool:
@@ -31,3 +44,20 @@ def set_auto_grow_command(view: View, enabled: bool) -> Adopt | None:
         return None
     groups = {**directory.groups, _GROWTH: GroupRecord(RETIRED, number, ())}
     return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+
+
+def is_filling(directory: Directory, gid: int) -> bool:
+    """Return whether a group has yet to receive the rest of its share of the shards."""
+    record = directory.groups.get(GroupId(_FILLING + gid))
+    return record is not None and record.version == 1
+
+
+def with_filling(directory: Directory, gids: Iterable[int], *, filling: bool) -> Directory:
+    """Return the directory with these groups marked as filling, or as complete."""
+    records = {GroupId(_FILLING + gid): GroupRecord(RETIRED, int(filling), ()) for gid in gids}
+    return Directory(directory.version, {**directory.groups, **records}, directory.nodes)
+
+
+def is_discarded(directory: Directory, gid: int) -> bool:
+    """Return whether a group was discarded, which proves that it has never owned a shard."""
+    return directory.groups.get(GroupId(gid)) == DISCARDED

@@ -28,7 +28,7 @@ ShardKVError
 ├── Overloaded             a capacity limit was reached; retry after `retry_seconds`
 ├── NamesFull              the shard is at its limit of idempotency keys; not applied, retry later
 ├── DiskFull               free space on the group's leader, or on most voters, is below the
-│                          watermark; nothing was written; free some space or add a node
+│                          watermark; nothing was written; free some space or add nodes
 ├── Unavailable            no node served the request in time; it was definitely not applied
 │   ├── IncompatibleCluster  a different cluster now runs at these addresses; reconnect
 │   └── Unfinished         the nodes respond, but an administrative change has not completed
@@ -447,7 +447,7 @@ class DiskFull(ShardKVError):
             text = (
                 f"not enough free disk space on the leader of group {group} or on a majority "
                 "of its voters (below free_percent_min): nothing was written; free some "
-                "space, delete keys or add a node (`shardkv status` lists the full disks)"
+                "space, delete keys or add nodes (`shardkv ctl plan` says how many are needed)"
             )
         super().__init__(text)
         self.shard, self.group = shard, group

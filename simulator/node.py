@@ -44,6 +44,7 @@ from shardkv.protocol.admin import (
     Utilization,
     rpc_handler,
 )
+from shardkv.protocol.placement import Volume
 from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.phases import Phase
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
@@ -60,6 +61,7 @@ _HEALING_PROBES: Final = {
     "add": "healing gave a group more copies",
     "replace": "healing made a replica anew",
     "cancel": "healing took a change back",
+    "discard": "healing took a change back",
     "transfer": "healing handed a leadership on",
     "create": "healing founded groups on new nodes",
     "move": "healing moved a replica further from others",
@@ -326,6 +328,7 @@ class SimNode:
             host,
             assembly,
             transport,
+            transport,
             rng=rng,
             retire=retire,
             own=lambda: LocalNodeState(
@@ -334,7 +337,7 @@ class SimNode:
                 work=self.work,
                 new=self._is_new(host),
                 location=self.location,
-                disk_usage=1.0 - space.space.percent / 100,
+                volume=Volume("", *space.space, space.reserved_bytes),
             ),
             policy=self._cluster.heal,
         )

@@ -102,6 +102,7 @@ async def join_groups(
     *,
     expect: ConfigNumber | None = None,
     few_copies: bool = False,
+    command: Callable[[View, Join], Change] = join_command,
     deadline: float,
     progress: Callable[[str], None],
 ) -> ConfigNumber:
@@ -112,6 +113,7 @@ async def join_groups(
     Args:
         expect: If not None, the join is rejected unless this is still the newest configuration.
         few_copies: Whether a new group may have fewer voters than the nodes allow.
+        command: Returns the controller command that joins the groups and assigns their shards.
 
     Raises:
         ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies: Nothing was changed.
@@ -158,17 +160,21 @@ async def join_groups(
             timeout=deadline - asyncio.get_running_loop().time(),
         )
     groups = Join(tuple([join_request(spec, seen, nodes) for spec in specs]))
-    return await _publish_join(client, groups, expect, deadline)
+    return await _publish_join(client, groups, command, expect, deadline)
 
 
 async def _publish_join(
-    client: ControllerClient, groups: Join, expect: ConfigNumber | None, deadline: float
+    client: ControllerClient,
+    groups: Join,
+    command: Callable[[View, Join], Change],
+    expect: ConfigNumber | None,
+    deadline: float,
 ) -> ConfigNumber:
     """Join complete groups without moving shards between the others."""
     loop = asyncio.get_running_loop()
     while True:
         view = await client.newest(timeout=max(deadline - loop.time(), STATES_SECONDS))
-        change = join_command(view, groups)
+        change = command(view, groups)
         number = view.config.number if expect is None and change is not groups else expect
         try:
             return await client.change(change, expect=number, timeout=deadline - loop.time())

@@ -175,18 +175,11 @@ def factors_before_change(
 
 
 def factors_after_change(gid: int, copies: int, factors: ReplicationFactors) -> ReplicationFactors:
-    """Return the factors after replicas were added to a group.
-
-    A per-group override is raised to the new replica count, and is dropped once that count reaches
-    the cluster-wide factor.
-    """
-    if not 0 < factors.overrides.get(gid, 0) < copies:
-        return factors
-    if copies < factors.default:
-        return _with_factor(factors, gid, copies)
-    others = {of: count for of, count in factors.overrides.items() if of != gid}
-    return factors._replace(overrides=others)
+    """Return the factors after replicas were added to a group, which raises its factor."""
+    return _with_factor(factors, gid, copies) if 0 < factors.of(gid) < copies else factors
 
 
 def _with_factor(factors: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
-    return factors._replace(overrides={**factors.overrides, gid: copies})
+    """Set a group's factor. It has an override only if that differs from the default."""
+    others = {of: count for of, count in factors.overrides.items() if of != gid}
+    return factors._replace(overrides=others | ({} if copies == factors.default else {gid: copies}))

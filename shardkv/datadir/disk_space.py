@@ -98,6 +98,11 @@ class DiskSpace:
             self.check()
 
     @property
+    def reserved_bytes(self) -> int:
+        """The free space at which client writes resume."""
+        return int(self.space.total * self._percent_min * RESUME_FACTOR / 100)
+
+    @property
     def warnings(self) -> tuple[str, ...]:
         """The low disk space warning for health reports, if there is one."""
         if self.has_disk_space:

@@ -7,6 +7,10 @@
   applied what the leader had committed a few seconds ago, and lacks only the last few entries that
   it knows to be committed.
 
+A replica that no group relies on yet does not count: one that is being moved to this node, or whose
+group has no place in the directory. Otherwise a step that cannot finish would take a healthy node
+out of service.
+
 This makes rolling restarts safe: if each node is restarted only after the previous one is ready, no
 second node of a group stops while the first one's replica is still being re-created or catching up.
 
@@ -16,9 +20,10 @@ although they still serve other groups. A node that knows no leader at all is un
 cannot serve any request, whether it is partitioned or the others are down.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Final
 
+from shardctrler.types import CONTROLLER, View
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 LAG_ENTRIES_MAX: Final = 5_000
@@ -31,16 +36,21 @@ An older replica cannot tell how many entries it lacks, because it has not heard
 
 
 def reasons_not_ready(
-    status: NodeStatus, missing: Sequence[int] = (), synced: Collection[int] = ()
+    status: NodeStatus, view: View | None = None, synced: Collection[int] = ()
 ) -> list[str]:
     """Return the reasons why the node is not ready, or an empty list if it is.
 
     Args:
-        missing: The groups that should have a replica on this node but do not; see
-            `missing_replicas`.
+        view: The node's newest view. Without one, every replica counts.
         synced: The groups whose local replica has been up to date at some point since the node
             started.
     """
+    missing = []
+    if view is not None:
+        assigned = assigned_groups(status.node, view)
+        missing = [gid for gid in assigned if status.replica(gid) is None]
+        needed = [one for one in status.replicas if _is_needed(one, status.node, assigned, synced)]
+        status = status._replace(replicas=tuple(needed))
     tolerated = [replica.gid for replica in leaderless_replicas(status, synced)]
     reasons = []
     if status.state != "running":
@@ -65,6 +75,22 @@ def reasons_not_ready(
         elif replica.age_ms > STATE_AGE_MS_MAX:
             reasons.append(f"the replica of {name} has not caught up with its leader yet")
     return reasons
+
+
+def assigned_groups(node: str, view: View) -> list[int]:
+    """Return the data groups whose directory entry lists `node` as a voter."""
+    groups = view.directory.groups.items()
+    return [gid for gid, group in groups if any(one.node == node for one in group.members)]
+
+
+def _is_needed(
+    replica: ReplicaStatus, node: str, assigned: Collection[int], synced: Collection[int]
+) -> bool:
+    if replica.gid != CONTROLLER:
+        return replica.gid in assigned
+    # The directory does not list the controller's voters. A node on which no replica has caught up
+    # yet may be re-creating one that it lost.
+    return not synced or any(one.node == node for one in (*replica.voters, *replica.outgoing))
 
 
 def leaderless_replicas(status: NodeStatus, synced: Collection[int]) -> list[ReplicaStatus]:

@@ -7,7 +7,7 @@ it.
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from shardctrler.node_states import NodeState
 from shardkv.admin.replica_placement import (
@@ -15,9 +15,12 @@ from shardkv.admin.replica_placement import (
 )
 from shardkv.healing.shard_placement import NO_MEASUREMENTS, Measurements
 from shardkv.protocol.admin import MemberStatus
+from shardkv.protocol.placement import Volume
 
-FULL_DISK: Final = 0.6
-"""The fraction of disk in use at which a node counts as full. Migration itself needs space."""
+Link: TypeAlias = tuple[str, str]
+"""A connection from the first node to the second (`peer_links.py`)."""
+
+EMPTY_VOLUME: Final = Volume("", 1 << 40, 1 << 40, 0)
 
 
 class Health(Enum):
@@ -96,7 +99,9 @@ class NodeView(NamedTuple):
     waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
     machine: str = ""  # the machine ID; "" if unknown
     place: Place = ()
-    disk_usage: float = 0.0  # the fraction of its disk in use
+    volume: Volume | None = EMPTY_VOLUME  # None if its version does not report one
+    full_seconds: float = 0.0  # how long it has lacked disk space without losing a replica
+    unused: tuple[int, ...] = ()  # the unjoined groups whose replica here has never held a shard
     state: NodeState = NodeState.ACTIVE
     is_new: bool = False  # it has never held a replica
 
@@ -130,6 +135,9 @@ class GroupView(NamedTuple):
     # the change in progress moves a live voter instead of replacing a dead one
     moves_live_voter: bool = False
     vacated: tuple[str, ...] = ()  # active, running nodes whose voter an operator just removed
+    shard_bytes: tuple[tuple[int, int], ...] = ()  # (shard, estimated bytes) on the leader's disk
+    is_unjoined: bool = False  # it was created, but has never been in a configuration
+    unjoined_seconds: float = 0.0  # how long it has been observed in that state
 
     @property
     def changing(self) -> bool:
@@ -144,11 +152,11 @@ class GroupView(NamedTuple):
 class GrowthView(NamedTuple):
     """The inputs for automatic scale-out."""
 
-    copies: int  # the replication factor for new groups
-    number: int  # the configuration number
+    copies: int  # the default replication factor
     shards: int  # the cluster's shard count
     joined: frozenset[int]  # the groups in the current configuration
     known: frozenset[int]  # the groups that have ever joined
+    filling: frozenset[int] = frozenset()  # the joined groups that still lack part of their share
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,7 +170,10 @@ class ClusterView:
     growth: GrowthView | None = None  # None if automatic scale-out is disabled
     stable_seconds: float = 0.0  # how long `usable_nodes` has returned the same nodes
     colocated_seconds: float = 0.0  # how long `spreading_move` has returned the same move
+    config_number: int = 0
     owners: tuple[int, ...] = ()  # the group of each shard
+    shard_bytes: tuple[int, ...] = ()  # the estimated size of each shard, or () if unknown
+    broken_links: frozenset[Link] = frozenset()
     measurements: Measurements = NO_MEASUREMENTS
 
     def node(self, name: str) -> NodeView | None:

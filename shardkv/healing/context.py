@@ -1,6 +1,8 @@
 """What all of the planner's rules ask about a cluster view, computed once per poll."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import TypeVar
 
 from shardctrler.node_states import NodeState
@@ -35,6 +37,7 @@ class PlanningContext:
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
         self.view, self.policy = view, policy
         self.nodes: Mapping[str, NodeView] = {node.node: node for node in view.nodes}
+        self.groups: Mapping[int, GroupView] = {group.gid: group for group in view.groups}
         self.health = {node.node: node_health(node, view, policy) for node in view.nodes}
         self.leader_counts = leader_counts(view)
         # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
@@ -73,6 +76,39 @@ class PlanningContext:
 
     def is_running(self, node: str) -> bool:
         return self.is_alive(node) and self.nodes[node].running
+
+    def is_outdated(self, node: str) -> bool:
+        """Return whether a node's version can neither report its capacity nor test its links."""
+        seen = self.nodes.get(node)
+        return seen is not None and seen.running and seen.volume is None
+
+    def has_disk_space(self, node: str) -> bool:
+        return node not in self.nodes or self.nodes[node].has_disk_space
+
+    def shard_bytes(self, shard: int) -> int:
+        return self.view.shard_bytes[shard] if self.view.shard_bytes else 0
+
+    @cached_property
+    def group_bytes(self) -> Counter[int]:
+        """The size of a replica of each group, with both its incoming and its outgoing shards."""
+        sizes = Counter[int]()
+        for shard, gid in enumerate(self.view.owners):
+            sizes[gid] += self.shard_bytes(shard)
+        for group in self.view.groups:
+            owners = self.view.owners
+            sizes[group.gid] += sum(n for at, n in group.shard_bytes if owners[at] != group.gid)
+        return sizes
+
+    @cached_property
+    def bytes_in_flight(self) -> Counter[str]:
+        """An upper bound on what each node has yet to receive for changes that have started."""
+        pending = Counter[str]()
+        for group in self.view.groups:
+            size = self.group_bytes[group.gid]
+            stored = sum(n for _, n in group.shard_bytes) if group.is_migrating else size
+            pending.update({member.node: max(0, size - stored) for member in group.voters})
+            pending.update({member.node: size for member in group.learners})
+        return +pending
 
     def is_dead(self, node: str) -> bool:
         return self.health.get(node) is Health.DEAD
@@ -123,10 +159,13 @@ class PlanningContext:
         )
         return True
 
-    def best_target(self, group: GroupView, gone: str = "") -> str | None:
-        return next(iter(self.targets(group, gone)), None)
-
-    def targets(self, group: GroupView, gone: str = "", coming: Sequence[str] = ()) -> list[str]:
+    def targets(
+        self,
+        group: GroupView,
+        gone: str = "",
+        coming: Sequence[str] = (),
+        excluded: Collection[str] = (),
+    ) -> list[str]:
         """Return the nodes that can take a missing replica of the group, the best first.
 
         These are the running, active nodes with free space and no replica of the group. They are
@@ -137,12 +176,14 @@ class PlanningContext:
         Args:
             gone: A member to ignore when measuring distance.
             coming: Nodes to treat as members.
+            excluded: Nodes that have failed a precondition.
         """
         taken = [*[member.node for member in group.members], *coming]
         free = [
             node
             for node in self.live_nodes
             if node not in taken
+            and node not in excluded
             and (seen := self.nodes[node]).has_disk_space
             and not seen.avoided
             and not seen.state.refuses_replicas

@@ -11,7 +11,9 @@ from shardkv.admin.replica_placement import (
 )
 from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
+from shardkv.healing.preconditions import first_allowed
 from shardkv.healing.step_types import AbortChange, MoveReplica
+from shardkv.protocol.admin import MemberStatus
 from shardkv.util.text import group_name, with_verb
 
 
@@ -29,31 +31,41 @@ def next_drain_step(context: PlanningContext, group: GroupView) -> MoveReplica |
     # An unresponsive voter goes first, to regain redundancy. The leader goes last, because it
     # needs a leadership transfer.
     source = min(departing, key=lambda m: (context.is_running(m.node), m.node == group.leader))
-    to = _drain_target(context, group, source.node)
-    if to is None or any(map(partial(_is_copying_for_drain, context), context.view.groups)):
+    step = _drain_move(context, group, source)
+    if step is None or any(map(partial(_is_copying_for_drain, context), context.view.groups)):
         return None
-    if context.is_at_repair_limit(group_name(group.gid)):
-        return None
-    reason = f"{source.node} is draining"
-    return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
+    return None if context.is_at_repair_limit(group_name(group.gid)) else step
 
 
-def _drain_target(context: PlanningContext, group: GroupView, source: str) -> str | None:
+def _drain_move(
+    context: PlanningContext, group: GroupView, source: MemberStatus
+) -> MoveReplica | None:
     """Choose the node that replaces `source`, or report why the drain has to wait."""
     members = [member.node for member in group.members]
     staying = [context.place(node) for node in members if not context.state(node).must_be_empty]
-    free = [node for node in context.targets(group, source) if context.is_active(node)]
-    to = min(free, key=lambda node: added_closeness(context.place(node), staying), default=None)
+
+    def closeness_of(node: str) -> int:
+        return added_closeness(context.place(node), staying)
+
+    def propose(excluded: frozenset[str]) -> MoveReplica | None:
+        free = filter(context.is_active, context.targets(group, source.node, (), excluded))
+        if (to := min(free, key=closeness_of, default=None)) is None:
+            return None
+        reason = f"{source.node} is draining"
+        return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
+
+    step, objections = first_allowed(context, propose)
     restarting = context.restarting_nodes(members)
-    if to is not None:
-        before, after = (added_closeness(context.place(node), staying) for node in (source, to))
-        if after <= before or not restarting:
-            return to
+    if step is not None and (closeness_of(step.to) <= closeness_of(source.node) or not restarting):
+        return step
     why = f"no active node with free space can take it; {context.target_advice(group)}"
     if restarting:
         why = f"{with_verb(restarting, 'is', 'are')} not running, but may come back and take it"
+    elif objections:
+        why = f"{objections[0].reason}, or {context.target_advice(group)}"
     context.reasons.append(
-        f"{group_name(group.gid)} cannot move its replica off the draining node {source}: {why}"
+        f"{group_name(group.gid)} cannot move its replica off the draining node {source.node}: "
+        f"{why}"
     )
     return None
 

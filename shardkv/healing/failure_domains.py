@@ -17,8 +17,8 @@ from shardkv.admin.replica_placement import (
     closeness,
     common_depth,
 )
-from shardkv.healing.cluster_view import FULL_DISK
 from shardkv.healing.context import PlanningContext
+from shardkv.healing.preconditions import objections
 from shardkv.healing.step_types import MoveReplica
 from shardkv.util.text import group_name, with_verb
 
@@ -59,13 +59,19 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
                 "across failure domains"
             )
         return None
+    rejected: dict[int, str] = {}
     for group in context.led_groups():
         voter_places = {member.node: context.place(member.node) for member in group.voters}
         current = closeness(voter_places.values())
         if not all(voter_places.values()):
             continue  # A node runs an older version that does not even report its machine.
         best = closeness(context.best_spread(len(voter_places)))
-        if current <= best or group.learners or not context.is_caught_up(group):
+        if (
+            current <= best
+            or group.learners
+            or group.is_unjoined
+            or not context.is_caught_up(group)
+        ):
             continue
         is_at_risk = context.avoidable_risk(list(voter_places)) is not None
         # Try the leader last, because it would need a leadership transfer first.
@@ -75,14 +81,17 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
             for to in context.targets(group, member.node):
                 if not context.is_active(to) or (avoid_vacated and to in group.vacated):
                     continue
-                may_receive = context.held[to] <= context.held[member.node] or (
-                    is_at_risk and context.nodes[to].disk_usage < FULL_DISK
-                )
+                may_receive = is_at_risk or context.held[to] <= context.held[member.node]
                 if may_receive and places[to] and added_closeness(places[to], rest) < before:
                     why = _shared_domain(context, member.node, to, voter_places)
-                    return MoveReplica(
+                    step = MoveReplica(
                         group.gid, group.leader, member.node, member.replica, to, why
                     )
+                    if not (found := objections(context, step)):
+                        return step
+                    rejected.setdefault(group.gid, found[0].reason)
+    for gid, reason in rejected.items() if avoid_vacated else ():
+        context.reasons.append(f"{group_name(gid)} cannot be spread more widely: {reason}")
     return None
 
 

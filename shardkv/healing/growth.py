@@ -2,20 +2,18 @@
 
 They apply only if automatic scale-out is enabled, after all repairs, and while the cluster is calm:
 every member of every group is running, no membership is changing and no shard is migrating. The
-first rule that has a step wins:
+first rule that has a step within the preconditions (`preconditions.py`) wins:
 
-1. Create the groups that the number of nodes calls for (`layout.py`). A group whose creation was
-   interrupted is completed first.
-2. Move a replica to a node that has fewer (`layout.py`).
-3. Move shards to even out the load or the data (`shard_placement.py`).
+1. Give the next batch of shards to groups that are still filling (`shard_batches.py`).
+2. Create the groups that the number of nodes calls for (`layout.py`, `group_count.py`). A group
+   whose creation was interrupted is completed first.
+3. Move a replica to a node that has fewer (`layout.py`).
+4. Move shards to even out the load or the data (`shard_placement.py`).
 
 Invariants:
 
-- *No step lowers a group's fault tolerance.* See `layout.py`. A replica moves only while all of its
-  group's voters are caught up, and the new one catches up before the old one is removed.
-- *An outage never causes growth.* Fewer nodes can need more groups: five need five, and six only
-  two. While an active node is down, groups are therefore created only for a node that has never
-  held a replica. Cordoned nodes that hold replicas keep counting for the same reason.
+- *A move costs no redundancy while it runs.* A replica moves only while all of its group's voters
+  are caught up, and the new one catches up before the old one is removed.
 - *An operator's decision stands.* A cordoned node neither gives nor receives. A group that has left
   keeps its place in the layout, so no new group replaces it. A node from which an operator has just
   removed a replica receives nothing for a while.
@@ -24,16 +22,26 @@ Invariants:
 """
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import count, islice
-from statistics import median
 from typing import Final
 
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.healing.cluster_view import FULL_DISK, ClusterView, GroupView, GrowthView
+from shardkv.healing.cluster_view import ClusterView, GrowthView
 from shardkv.healing.context import PlanningContext
-from shardkv.healing.layout import TOLERATED_PEAK, Layout, groups_needed, new_groups, next_move
+from shardkv.healing.fault_tolerance import FaultTolerance
+from shardkv.healing.group_count import absent_nodes, groups_justified, layout_of, voters_of
+from shardkv.healing.layout import TOLERATED_PEAK, groups_needed, new_groups, replica_moves
+from shardkv.healing.preconditions import (
+    Objection,
+    Proposal,
+    first_allowed,
+    objections,
+    tolerance_of,
+)
+from shardkv.healing.shard_batches import batch_sizes, share_moves
 from shardkv.healing.shard_placement import (
     GAIN,
     UNEVEN,
@@ -46,8 +54,6 @@ from shardkv.healing.shard_placement import (
 from shardkv.healing.step_types import CreateGroups, MoveReplica, MoveShards
 from shardkv.util.text import group_name, with_verb
 
-DISK_USAGE_MARGIN: Final = 0.05
-"""A full node still receives data unless its disk is this much fuller than the median node's."""
 CATCHING_UP: Final = "replicas move only when all of them have caught up"
 
 
@@ -57,24 +63,26 @@ def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | M
         return None
     if any(context.held[n] and context.state(n).must_be_empty for n in context.nodes):
         return None  # The layout is about to change.
-    layout = _layout(context, growth)
+    if (batch := _fill_groups(context, growth)) is not None:
+        return batch
     if unlocated := context.without_location():
-        if min(layout.replica_counts().values()) == 0:
+        if min(layout_of(context, growth, usable_nodes(context)).replica_counts().values()) == 0:
             context.reasons.append(
                 f"{with_verb(unlocated, 'has', 'have')} no `location`, "
                 "so empty nodes get no replicas"
             )
-        return _move_shards(context, growth)
-    step = _create_groups(context, growth, layout) or _move_replica(context, growth, layout)
-    if step is not None:
+        return _move_shards(context)
+    creation = first_allowed(context, partial(_create_groups, context, growth))
+    move = _move_replica(context, growth) if creation.step is None else Proposal(None, ())
+    if (step := creation.step or move.step) is not None:
         remaining = context.policy.stable_seconds - context.view.stable_seconds
         return context.after_delay(step, remaining)
-    _report_layout(context, growth, layout)
-    return _move_shards(context, growth)
+    _report_layout(context, growth, (*creation.objections, *move.objections))
+    return _move_shards(context)
 
 
 def usable_nodes(context: PlanningContext) -> tuple[str, ...]:
-    """Return the nodes that may receive a replica now, sorted by name."""
+    """Return the nodes that the rules may propose as targets now, sorted by name."""
     vacated = {node for group in context.view.groups for node in group.vacated}
     return tuple(
         node
@@ -86,88 +94,101 @@ def usable_nodes(context: PlanningContext) -> tuple[str, ...]:
 def serving_groups(view: ClusterView) -> tuple[GroupSpec, ...]:
     """Return the voters of the groups that own shards or, if known, take part without any."""
     gids = set(view.owners) if view.growth is None else view.growth.joined
-    return tuple([_voters(group) for group in view.groups if group.gid in gids - {CONTROLLER}])
+    return tuple([voters_of(group) for group in view.groups if group.gid in gids - {CONTROLLER}])
 
 
-def _voters(group: GroupView) -> GroupSpec:
-    return GroupSpec(group.gid, tuple([member.node for member in group.voters]))
+def _tolerances(
+    context: PlanningContext, new: Sequence[GroupSpec] = ()
+) -> dict[int, FaultTolerance]:
+    groups = (*serving_groups(context.view), *new)
+    return {gid: tolerance_of(context, nodes, len(nodes)) for gid, nodes in groups}
 
 
-def _layout(context: PlanningContext, growth: GrowthView) -> Layout:
-    groups = tuple([_voters(group) for group in context.view.groups if group.gid in growth.known])
-    nodes = {node for group in groups for node in group.nodes}.union(usable_nodes(context))
-    places = tuple([(node, context.place(node)) for node in sorted(nodes)])
-    return Layout(places, groups, growth.shards, growth.copies)
-
-
-def _target_nodes(context: PlanningContext) -> frozenset[str]:
-    """Return the usable nodes without those whose disks are full and fuller than most."""
-    typical = median([context.nodes[node].disk_usage for node in context.live_nodes])
-    limit = max(FULL_DISK, typical + DISK_USAGE_MARGIN)
-    return frozenset([n for n in usable_nodes(context) if context.nodes[n].disk_usage < limit])
-
-
-def _down_nodes(context: PlanningContext) -> list[str]:
-    return [n for n in context.nodes if context.is_active(n) and not context.is_running(n)]
-
-
-def _unjoined_groups(context: PlanningContext, growth: GrowthView) -> list[GroupSpec]:
-    """Return the groups whose creation was interrupted after bootstrap but before the join."""
-    return [
-        GroupSpec(group.gid, tuple([member.node for member in group.members]))
-        for group in context.view.groups
-        if group.gid != CONTROLLER and group.gid not in growth.known
-    ]
+def _fill_groups(context: PlanningContext, growth: GrowthView) -> MoveShards | None:
+    """Return the largest batch that fits, for all filling groups or else for one of them."""
+    if not (filling := sorted(growth.filling)):
+        return None
+    view, found = context.view, list[Objection]()
+    moves = share_moves(view.owners, _tolerances(context), filling)
+    if not moves:
+        return MoveShards((), view.config_number, "every group has its share", tuple(filling))
+    if not _are_caught_up(context, growth):
+        return None
+    for gids in (filling, *[[gid] for gid in filling]):
+        theirs = tuple([move for move in moves if move[1] in gids])
+        for size in batch_sizes(theirs):
+            reason = f"{len(moves)} more shards complete the shares of the new groups"
+            filled = tuple(filling) if size == len(moves) else ()
+            step = MoveShards(theirs[:size], view.config_number, reason, filled)
+            if not (found := objections(context, step)):
+                return step
+    names = with_verb([*map(group_name, filling)], "lacks", "lack")
+    context.reasons.append(f"{names} {len(moves)} shards: {found[0].reason}")
+    return None
 
 
 def _create_groups(
-    context: PlanningContext, growth: GrowthView, layout: Layout
+    context: PlanningContext, growth: GrowthView, excluded: frozenset[str]
 ) -> CreateGroups | None:
-    usable, view = usable_nodes(context), context.view
-    begun = [spec for spec in _unjoined_groups(context, growth) if set(spec.nodes) <= set(usable)]
-    if _down_nodes(context) and not (begun or any(context.nodes[node].is_new for node in usable)):
+    usable, view = tuple([n for n in usable_nodes(context) if n not in excluded]), context.view
+    if growth.filling or not (needed := groups_justified(context, growth, usable)):
         return None
-    if not (needed := groups_needed(layout, growth.shards - len(growth.joined))):
-        return None
-    gids = [*growth.known, *[group.gid for group in view.groups]]
-    gids += [gid for node in view.nodes for gid, _ in node.replicas]
+    layout = layout_of(context, growth, usable)
+    unjoined = [
+        GroupSpec(g.gid, tuple([m.node for m in g.members])) for g in view.groups if g.is_unjoined
+    ]
+    begun = [spec for spec in unjoined if set(spec.nodes) <= set(usable)]
+    gids = [*growth.known, *context.groups, *[gid for n in view.nodes for gid, _ in n.replicas]]
     begun += [GroupSpec(gid, ()) for gid in islice(count(max(gids) + 1), needed)]
     leaders = [group.leader for group in view.groups if group.gid in growth.joined]
     specs = new_groups(layout, begun[:needed], usable, leaders)
-    return CreateGroups(specs, growth.number) if specs else None
+    moves = share_moves(view.owners, _tolerances(context, specs), [spec.gid for spec in specs])
+    if not specs or len({gid for _, gid in moves}) < len(specs):
+        return None
+    steps = [
+        CreateGroups(specs, view.config_number, usable, moves[:size], moves[size:])
+        for size in batch_sizes(moves)
+    ]
+    # If not even the smallest batch passes, its objections name the nodes to leave out.
+    return next((step for step in steps if not objections(context, step)), steps[-1])
 
 
 def _are_caught_up(context: PlanningContext, growth: GrowthView) -> bool:
     return all(context.is_caught_up(g) for g in context.view.groups if g.gid in growth.joined)
 
 
-def _move_replica(
-    context: PlanningContext, growth: GrowthView, layout: Layout
-) -> MoveReplica | None:
+def _move_replica(context: PlanningContext, growth: GrowthView) -> Proposal[MoveReplica]:
     groups = {group.gid: group for group in context.view.groups if group.gid in growth.joined}
     if not _are_caught_up(context, growth):
-        return None
+        return Proposal(None, ())
+
+    def step_for(gid: int, source: str, target: str, reason: str) -> MoveReplica:
+        (replica,) = [member.replica for member in groups[gid].voters if member.node == source]
+        return MoveReplica(gid, groups[gid].leader, source, replica, target, reason)
+
     # A node that has not yet dropped a removed replica cannot get a new one of that group.
     members = {(group.gid, member.node) for group in groups.values() for member in group.members}
     held = {(gid, n) for n in context.active for gid, _ in context.nodes[n].replicas}
     busy = {gid for gid, _ in held - members} | {gid for gid in groups if groups[gid].learners}
+    usable, seen = frozenset(usable_nodes(context)), list[Objection]()
+    layout = layout_of(context, growth, usable)
     sources = frozenset([node for node, _ in layout.places if context.is_active(node)])
-    move = next_move(layout, frozenset(groups.keys() - busy), sources, _target_nodes(context))
-    if move is None:
-        return None
-    group = groups[move.gid]
-    (replica,) = [member.replica for member in group.voters if member.node == move.source]
-    return MoveReplica(move.gid, group.leader, move.source, replica, move.target, move.reason)
+    for move in replica_moves(layout, frozenset(groups.keys() - busy), sources, usable):
+        step = step_for(move.gid, move.source, move.target, move.reason)
+        found = objections(context, step)
+        if move.then is not None:  # Without its second half, a relay could go back and forth.
+            found += objections(context, step_for(*move.then, move.source, ""))
+        if not found:
+            return Proposal(step, ())
+        seen += found
+    return Proposal(None, tuple(seen))
 
 
-def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout) -> None:
+def _report_layout(
+    context: PlanningContext, growth: GrowthView, rejected: Sequence[Objection]
+) -> None:
     """Explain why a node is empty or holds far more than others, if no step can change that."""
-    for gid, nodes in _unjoined_groups(context, growth):
-        context.reasons.append(
-            f"{group_name(gid)} was created but has no shards yet; run `shardkv ctl join "
-            f"{gid}={','.join(nodes)}`"
-        )
-    counts, spare_shards = layout.replica_counts(), growth.shards - len(growth.joined)
+    counts = layout_of(context, growth, context.active).replica_counts()
     ratio, fullest = peak_of(counts)
     if empty := [node for node, replicas in counts.items() if not replicas]:
         problem = f"{with_verb(empty, 'holds', 'hold')} no data"
@@ -175,50 +196,107 @@ def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout)
         problem = f"{fullest} holds {ratio:.2f} times its share of the replicas"
     else:
         return
-    closed = sorted(counts.keys() - _target_nodes(context))
-    cordoned = [node for node in closed if context.state(node) is NodeState.CORDONED]
-    if (down := _down_nodes(context)) and groups_needed(layout, spare_shards):
-        cause = (
-            f"no groups are created while {with_verb(down, 'is', 'are')} down; if that is "
-            f"permanent, run `shardkv ctl forget {down[0]}`"
+    reasons: dict[str, str] = {}
+    for node, reason in rejected:
+        reasons.setdefault(node, reason)
+    causes = [*islice(dict.fromkeys(reasons.values()), 3)]
+    usable = [node for node in usable_nodes(context) if node not in reasons]
+    if waiting := _awaited_node(context, growth, usable):
+        causes.append(waiting)
+    context.reasons.append(f"{problem}: {'. '.join(causes) or _layout_limit(context, growth)}")
+
+
+def _awaited_node(context: PlanningContext, growth: GrowthView, usable: Sequence[str]) -> str:
+    """Name the node whose possible return keeps groups from being created, if there is one."""
+    layout = layout_of(context, growth, usable)
+    needed = groups_needed(layout, growth.shards - len(growth.joined))
+    if needed <= groups_justified(context, growth, usable):
+        return ""
+    absent = absent_nodes(context, layout)
+    if down := [node for node in absent if not context.is_running(node)]:
+        state, command = with_verb(down, "is down", "are down"), f"forget {down[0]}"
+    else:
+        state = f"{', '.join(absent)} cannot take replicas"
+        command = f"drain {absent[0]}"
+    return f"no groups are created while {state}; if that is permanent, run `shardkv ctl {command}`"
+
+
+def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
+    """Return what limits the layout if no step was rejected."""
+    layout, usable = layout_of(context, growth, context.active), usable_nodes(context)
+    closed = [node for node, _ in layout.places if node not in usable]
+    if not _are_caught_up(context, growth):
+        return CATCHING_UP
+    if growth.shards <= len(growth.joined):
+        return f"{growth.shards} shards are too few for more groups"
+    if growth.filling:
+        return "no groups are created until the newest ones have their shards"
+    if cordoned := [node for node in closed if context.state(node) is NodeState.CORDONED]:
+        state = with_verb(cordoned, "is cordoned", "are cordoned")
+        return f"{state}; run `shardkv ctl uncordon {cordoned[0]}` when that is no longer needed"
+    if full := [node for node in closed if not context.has_disk_space(node)]:
+        missing = layout.replication_factor - len(usable)
+        more = f", or add {missing} node{'s'[: missing > 1]}" if missing > 0 else ""
+        return f"{with_verb(full, 'is', 'are')} short of disk space; free disk space{more}"
+    if closed:
+        state = with_verb(closed, "receives", "receive")
+        return f"{state} nothing for a while, after a failed step or an operator's change"
+    if len(layout.places) < layout.replication_factor:
+        missing = layout.replication_factor - len(layout.places)
+        return (
+            f"a new group needs {layout.replication_factor} replicas; add {missing} "
+            f"node{'s'[: missing > 1]}"
         )
-    elif not _are_caught_up(context, growth):
-        cause = CATCHING_UP
-    elif spare_shards <= 0:
-        cause = f"{growth.shards} shards are too few for more groups"
-    elif cordoned:
-        cause = with_verb(cordoned, "is cordoned", "are cordoned")
-    elif closed:
-        cause = f"{with_verb(closed, 'is', 'are')} short of disk space, or avoided for now"
-    elif len({place for _, place in layout.places}) > 1:
-        cause = (
+    if len({place for _, place in layout.places}) > 1:
+        return (
             "a more even layout would not survive the loss of a failure domain; add nodes to the "
             "smaller domains"
         )
-    else:
-        cause = f"{growth.shards} shards cannot be divided more evenly"
-    context.reasons.append(f"{problem}: {cause}")
+    return f"{growth.shards} shards cannot be divided more evenly"
 
 
-def _move_shards(context: PlanningContext, growth: GrowthView) -> MoveShards | None:
+def _move_shards(context: PlanningContext) -> MoveShards | None:
     view, groups = context.view, serving_groups(context.view)
-    measured, kinds = view.measurements, view.measurements.by_kind()
-    for kind, samples in kinds.items():
+    measured = view.measurements
+    for kind, samples in measured.by_kind().items():
         weights = mean_of(samples)
         totals = node_totals(view.owners, groups, weights)
         ratio, node = peak_of(totals)
         if ratio < UNEVEN:
             continue
         reason = f"{node} has {ratio:.2f} times the mean {kind}"
-        others = next((each for name, each in kinds.items() if name != kind), ())
-        targets = _target_nodes(context)
-        if moves := plan_moves(view.owners, groups, samples, others, measured.pinned, targets):
-            step = MoveShards(moves, growth.number, reason)
+        step, rejected = first_allowed(context, partial(_shard_moves, context, kind, reason))
+        if step is not None:
             return context.after_delay(step, measured.seconds_left)
         shards = [s for s, gid in enumerate(view.owners) if node in dict(groups).get(gid, ())]
         cause = _explain_imbalance(kind, weights, shards, totals[node], measured.pinned)
-        context.reasons.append(f"{reason}, but {cause}")
+        context.reasons.append(f"{reason}, but {rejected[0].reason if rejected else cause}")
     return None
+
+
+def _shard_moves(
+    context: PlanningContext, kind: str, reason: str, excluded: frozenset[str]
+) -> MoveShards | None:
+    view, kinds = context.view, context.view.measurements.by_kind()
+    others = next((samples for name, samples in kinds.items() if name != kind), ())
+    tolerance = _tolerances(context)
+    # Unlike a node, a pair of groups cannot be excluded after an objection.
+    barred = [
+        (source, to)
+        for source, before in tolerance.items()
+        for to, after in tolerance.items()
+        if before != after and not after.covers(before)
+    ]
+    moves = plan_moves(
+        view.owners,
+        serving_groups(view),
+        kinds[kind],
+        others,
+        view.measurements.pinned,
+        frozenset(usable_nodes(context)) - excluded,
+        frozenset(barred),
+    )
+    return MoveShards(moves, view.config_number, reason) if moves else None
 
 
 def _explain_imbalance(

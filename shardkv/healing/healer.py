@@ -33,63 +33,55 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.growth import auto_grow_enabled
 from shardctrler.node_states import NodeState, is_migrated, record_of, set_states_command, states_in
-from shardctrler.replication_factor import is_metadata_record
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.cordons import states_after_migration
-from shardkv.admin.operator import is_mismatch
-from shardkv.admin.replication_factor import desired_replication
-from shardkv.diagnosis.ask_nodes import call_node, try_call
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
 from shardkv.healing.balance_report import balance_report
 from shardkv.healing.cluster_view import (
     ClusterView,
-    GrowthView,
     HealPolicy,
     Health,
     NodeView,
     leader_counts,
     node_health,
 )
+from shardkv.healing.context import PlanningContext
 from shardkv.healing.decision_events import DecisionEvents
 from shardkv.healing.growth import serving_groups
-from shardkv.healing.heartbeats import LocalNodeState, full_heartbeat, serve_heartbeats
-from shardkv.healing.observations import BEAT_SECONDS, ClusterObserver, StartedChange
+from shardkv.healing.heartbeats import (
+    BEAT_SECONDS,
+    Heartbeat,
+    LocalNodeState,
+    fetch_heartbeat,
+    serve_heartbeats,
+    storage_heartbeat,
+)
+from shardkv.healing.observations import ClusterObserver
+from shardkv.healing.peer_links import CHECK_SECONDS, PeerLinks
 from shardkv.healing.planner import Plan
+from shardkv.healing.preconditions import required_links
 from shardkv.healing.shard_samples import ShardSamples, measure_shards
 from shardkv.healing.state_updates import state_updates
 from shardkv.healing.step_types import (
-    AbortChange,
-    AddVoters,
-    GatherLeaders,
     HealingStep,
-    LeaderTransfer,
-    MoveReplica,
     MoveShards,
-    ReplaceReplica,
     describe,
     gids_of,
 )
 from shardkv.healing.steps import execute_step
-from shardkv.limits import COPIES
 from shardkv.protocol.admin import (
     BALANCE,
-    BEAT,
-    BEAT_2,
     HEALTH,
     SILENT_NODES,
-    BadAdmin,
     BalanceReport,
-    Beat,
-    FullBeat,
     HealthReport,
     NodeHealth,
     Nothing,
@@ -155,6 +147,7 @@ class Healer:
         self._cluster_view = ClusterView(nodes=(), groups=())
         self._plan = Plan(None, ())
         self._samples = ShardSamples(policy)
+        self._links = PeerLinks(transport)
         self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
         self._task: asyncio.Task[None] | None = None
         self._reported_at = float("-inf")  # when this node last sent or received a report
@@ -207,36 +200,32 @@ class Healer:
             self._observer = None
             return
         replies = dict(zip(clients, answers, strict=True))
-        full = {name: found for name, found in replies.items() if isinstance(found, FullBeat)}
-        beats = {
-            name: found.beat if isinstance(found, FullBeat) else found
-            for name, found in replies.items()
-        }
-        for led in [led for found in beats.values() if found is not None for led in found.led]:
+        for led in [led for found in answers if found is not None for led in found.beat.led]:
             for member in (*led.voters, *led.outgoing, *led.learners):
                 # The node may have died before it could register.
-                beats.setdefault(member.node, None)
-        known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
-        factors = desired_replication(directory)
-        desired = {gid: factors.of(gid) for gid in (CONTROLLER, *view.config.groups)}
-        growth = _growth_view(view, factors.default) if auto_grow_enabled(directory) else None
-        emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
+                replies.setdefault(member.node, None)
+        emptied = [
+            found.beat.node
+            for found in answers
+            if found is not None and found.full and not (found.full.new or found.beat.replicas)
+        ]
         inferred = states_after_migration(directory, emptied)
         states = states_in(directory) | inferred
-        seen = observer.view(beats, full, known, desired, growth, states, self._policy, now)
-        owners = tuple(map(int, view.config.shards))
-        measurements = self._samples.observe(owners, now)
-        self._cluster_view = replace(seen, owners=owners, measurements=measurements)
-        await self._send_silent_nodes(clients, beats, now)
+        seen = observer.view(replies, view, states, self._links.broken, self._policy, now)
+        self._cluster_view = replace(seen, measurements=self._samples.observe(seen.owners, now))
+        await self._send_silent_nodes(clients, replies, now)
         plan = self._plan = planner.plan(self._cluster_view, self._policy)
         if now - observer.started_at >= RECORD_AFTER_SECONDS:
             await self._record_states(view, inferred)
             observer.polled_at = loop.time()
         if plan.step is not None:
             await self._execute(plan.step, view, observer, now)
-        elif growth is not None and self._samples.is_due(now):
+        elif seen.growth is not None and self._samples.is_due(now):
             await self._sample_shards(directory, now)
             observer.polled_at = loop.time()
+        began = loop.time()
+        await self._links.recheck([node.node for node in seen.nodes if node.running], clients)
+        observer.polled_at += min(loop.time() - began, CHECK_SECONDS)  # The rest was a pause.
 
     async def _sample_shards(self, directory: Directory, now: float) -> None:
         """Measure the shards, unless all groups have the same nodes, where no move would help."""
@@ -256,26 +245,13 @@ class Healer:
         log.info("healing: %s", describe(step))
         decisions = self.decisions
         decisions.on_start(step)
-        if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
-            group = self._cluster_view.group(step.gid)
-            assert group is not None, "a step must refer to an observed group"
-            observer.started_changes[step.gid] = (
-                StartedChange(step.to, (), group.next_id)
-                if isinstance(step, AddVoters)
-                else StartedChange(
-                    (step.to,), (step.replica,), group.next_id, isinstance(step, MoveReplica)
-                )
-            )
-        if isinstance(step, MoveReplica):
-            observer.moved_off.add((step.gid, step.source))
-        if isinstance(step, MoveShards):
-            self._samples.record_plan(now)
-        if isinstance(step, LeaderTransfer | GatherLeaders):
-            observer.transferred_at = now
-            observer.transferred_to |= dict.fromkeys(gids_of(step), step.to)
-        if isinstance(step, AbortChange) and step.blamed:
-            observer.avoided_at[step.blamed] = now
+        seen = self._cluster_view
         try:
+            links = required_links(PlanningContext(seen, self._policy), step)
+            await self._links.require(links, view.directory.client_addresses())
+            observer.record_step(step, seen, now)
+            if isinstance(step, MoveShards) and not (seen.growth and seen.growth.filling):
+                self._samples.record_plan(now)
             await execute_step(step, self._transport, view, self._controller)
             self._step_history.append(describe(step))
             decisions.on_end(step, None)
@@ -328,7 +304,7 @@ class Healer:
                 log.info("node %s is now %s", node, state.label)
 
     async def _send_silent_nodes(
-        self, clients: Mapping[str, str], beats: Mapping[str, Beat | None], now: float
+        self, clients: Mapping[str, str], beats: Mapping[str, Heartbeat | None], now: float
     ) -> None:
         """Report to the responding nodes how long the others have been unresponsive."""
         silent = [
@@ -354,30 +330,10 @@ class Healer:
             self._reported, self._reported_at = report, asyncio.get_running_loop().time()
         return Nothing()
 
-    async def _poll_node(self, node: str, client: str) -> Beat | FullBeat | None:
-        """Return a node's heartbeat, or None if it does not respond."""
+    async def _poll_node(self, node: str, client: str) -> Heartbeat | None:
         if node == self._host.node:
-            return full_heartbeat(self._host, self._own(), self._moving)
-        found: Beat | FullBeat
-        try:
-            found = await self._fetch_heartbeat(client)
-        except Refused as error:
-            if is_mismatch(error) or error.code != "UNAVAILABLE":
-                return None
-            # The node is starting.
-            return Beat(node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=())
-        except (RpcError, BadAdmin):
-            return None
-        name = found.beat.node if isinstance(found, FullBeat) else found.node
-        return found if name == node else None  # Another node may have taken over the address.
-
-    async def _fetch_heartbeat(self, client: str) -> Beat | FullBeat:
-        try:
-            return await call_node(self._transport, client, BEAT_2, FullBeat, seconds=BEAT_SECONDS)
-        except Refused as error:
-            if error.code != "UNIMPLEMENTED":
-                raise
-        return await call_node(self._transport, client, BEAT, Beat, seconds=BEAT_SECONDS)
+            return Heartbeat.of(storage_heartbeat(self._host, self._own(), self._moving))
+        return await fetch_heartbeat(self._transport, node, client)
 
     # Reporting
 
@@ -439,10 +395,3 @@ class Healer:
             self._plan.reasons,
             tuple(self._step_history),
         )
-
-
-def _growth_view(view: View, copies: int) -> GrowthView:
-    known = frozenset([int(gid) for gid in view.directory.groups if not is_metadata_record(gid)])
-    config = view.config
-    joined = frozenset(map(int, config.groups))
-    return GrowthView(copies or COPIES, config.number, len(config.shards), joined, known)

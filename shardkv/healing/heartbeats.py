@@ -1,20 +1,25 @@
 """Node heartbeats, which report a node and the groups it leads to the controller's leader.
 
-The messages are defined in `shardkv/protocol/admin.py`.
+The messages are defined in `shardkv/protocol/admin.py` and `shardkv/protocol/placement.py`.
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from raft.core.membership import members
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import NO_REPLICA, Member
+from shardkv.admin.operator import is_mismatch
+from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.healing.cluster_view import EMPTY_VOLUME
 from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
+    BadAdmin,
     Beat,
     Follower,
     FullBeat,
@@ -24,7 +29,15 @@ from shardkv.protocol.admin import (
     Utilization,
     rpc_handler,
 )
+from shardkv.protocol.placement import BEAT_3, GroupSize, StorageBeat, Volume
 
+BEAT_SECONDS: Final = 0.8
+"""The heartbeat timeout, after which a node counts as unresponsive in this poll."""
+_VERSIONS: Final[tuple[tuple[str, type[StorageBeat | FullBeat | Beat]], ...]] = (
+    (BEAT_3, StorageBeat),
+    (BEAT_2, FullBeat),
+    (BEAT, Beat),
+)
 SLOW_DISK_SECONDS: Final = 60.0
 """How long a node receives no leadership transfers after its disk stalled a group that it led."""
 
@@ -54,7 +67,45 @@ class LocalNodeState(NamedTuple):
     backoff_over: bool = True
     new: bool = False  # The node has never held a replica.
     location: str = ""
-    disk_usage: float = 0.0  # the fraction of the disk in use
+    volume: Volume = EMPTY_VOLUME
+    sizes: tuple[GroupSize, ...] = ()  # of the data groups that the node leads
+    unused: tuple[int, ...] = ()  # the unjoined groups whose replica has never held a shard
+
+
+class Heartbeat(NamedTuple):
+    """A node's heartbeat, with the extensions that its version sends."""
+
+    beat: Beat
+    full: FullBeat | None = None
+    storage: StorageBeat | None = None
+
+    @staticmethod
+    def of(reply: StorageBeat | FullBeat | Beat) -> "Heartbeat":
+        if isinstance(reply, StorageBeat):
+            return Heartbeat(reply.full.beat, reply.full, reply)
+        return Heartbeat(reply.beat, reply) if isinstance(reply, FullBeat) else Heartbeat(reply)
+
+
+async def fetch_heartbeat(transport: Transport, node: str, client: str) -> Heartbeat | None:
+    """Return a node's heartbeat, or None if it does not respond."""
+    for method, kind in _VERSIONS:
+        try:
+            found = Heartbeat.of(
+                await call_node(transport, client, method, kind, seconds=BEAT_SECONDS)
+            )
+        except Refused as error:
+            if error.code == "UNIMPLEMENTED":
+                continue
+            if is_mismatch(error) or error.code != "UNAVAILABLE":
+                return None
+            # The node is starting.
+            return Heartbeat(
+                Beat(node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=())
+            )
+        except (RpcError, BadAdmin):
+            return None
+        return found if found.beat.node == node else None  # Another node may have its address.
+    return None
 
 
 def serve_heartbeats(
@@ -75,13 +126,24 @@ def serve_heartbeats(
     async def answer_in_full(_: Nothing) -> FullBeat:
         return full_heartbeat(host, own(), moving)
 
+    async def answer_with_storage(_: Nothing) -> StorageBeat:
+        return storage_heartbeat(host, own(), moving)
+
     transport.serve(BEAT, rpc_handler(Nothing, answer))
     transport.serve(BEAT_2, rpc_handler(Nothing, answer_in_full))
+    transport.serve(BEAT_3, rpc_handler(Nothing, answer_with_storage))
+
+
+def storage_heartbeat(
+    host: Host, own: LocalNodeState, moving: Callable[[int], bool]
+) -> StorageBeat:
+    """Return a heartbeat extended with the node's capacity and the size of its shards."""
+    return StorageBeat(full_heartbeat(host, own, moving), own.volume, own.sizes, own.unused)
 
 
 def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
     """Return a heartbeat extended with the node's load and location."""
-    filled = round(1000 * own.disk_usage)
+    filled = 1000 - 1000 * own.volume.free_bytes // max(1, own.volume.total_bytes)
     return FullBeat(make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled)
 
 

@@ -10,19 +10,20 @@ node and keeps the peak within `EVEN`. Where that would take more groups than no
 `TOLERATED_PEAK`. Groups are never removed, and the shard count limits their number.
 
 **Replicas.** `new_groups` puts the new groups on the nodes with the fewest replicas, and
-`next_move` then moves replicas until no node has two more than one that could take them. Neither
-gives up fault tolerance: a new group has no avoidable single point of failure, and a move never
-brings a group's replicas closer together.
+`replica_moves` then moves replicas until no node has two more than one that could take them.
+Neither gives up fault tolerance: a new group has no avoidable single point of failure and is spread
+as widely as the existing ones, and a move never brings a group's replicas closer together.
 
 **Termination.** With a fixed set of nodes, each step lowers this tuple: the number of groups that
 may still be created, the closeness of all groups, and the sum of the squared replica counts. The
-one exception is the first half of a relay (see `next_move`), which leaves the tuple as it is and is
-always followed by a step that lowers it.
+one exception is the first half of a relay (see `replica_moves`), which leaves the tuple as it is
+and is always followed by a step that lowers it.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import islice
 from math import ceil
 from typing import Final, NamedTuple
 
@@ -41,6 +42,8 @@ EVEN: Final = 1.10
 FEW_GROUPS: Final = 8
 TOLERATED_PEAK: Final = 1.25
 """The peak that is worth any number of groups."""
+ALTERNATIVES_MAX: Final = 500
+"""How many moves are offered for the preconditions to choose from."""
 
 
 class Layout(NamedTuple):
@@ -61,9 +64,10 @@ class Move(NamedTuple):
     source: str
     target: str
     reason: str
+    then: tuple[int, str] | None = None  # in a relay, the group and node that refill `source`
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=64)
 def groups_needed(layout: Layout, additions_max: int) -> int:
     """Return how many groups to add. The shard count allows at most `additions_max`."""
     domains, existing = _Domains(layout), len(layout.groups)
@@ -140,10 +144,10 @@ def _least_loaded(
 
 
 @lru_cache(maxsize=4)
-def next_move(
+def replica_moves(
     layout: Layout, movable: frozenset[int], sources: frozenset[str], targets: frozenset[str]
-) -> Move | None:
-    """Return a move toward equal replica counts, or None if there is none.
+) -> tuple[Move, ...]:
+    """Return alternative moves toward equal replica counts, the best first.
 
     A node gives a replica to one that has at least two fewer. If failure domains forbid every such
     move, a third node may relay: it first passes on a replica of another group.
@@ -152,6 +156,12 @@ def next_move(
         movable: The groups whose replicas may move.
         sources, targets: The nodes that may give up a replica, and those that may receive one.
     """
+    return tuple(islice(_replica_moves(layout, movable, sources, targets), ALTERNATIVES_MAX))
+
+
+def _replica_moves(
+    layout: Layout, movable: frozenset[int], sources: frozenset[str], targets: frozenset[str]
+) -> Iterator[Move]:
     places, held = dict(layout.places), layout.replica_counts()
     groups_on: dict[str, list[GroupSpec]] = {node: [] for node in places}
     for group in layout.groups:
@@ -170,7 +180,7 @@ def next_move(
     for source, target in pairs:
         for gid in moves(source, target):
             reason = f"{source} holds {held[source]} replicas, and {target} {held[target]}"
-            return Move(gid, source, target, reason)
+            yield Move(gid, source, target, reason)
     for source in dict.fromkeys(source for source, _ in pairs):
         for relay in sorted(sources & targets):
             if held[relay] != held[source] - 1 or not (second := moves(source, relay)):
@@ -179,8 +189,7 @@ def next_move(
                 # `relay` has each of these groups, so none of them is in `second`.
                 for gid in moves(relay, target):
                     reason = f"{relay} can then take over group {second[0]} from {source}"
-                    return Move(gid, relay, target, reason)
-    return None
+                    yield Move(gid, relay, target, reason, (second[0], source))
 
 
 def _keeps_spread(
@@ -201,7 +210,8 @@ class _Domains:
     """How many of a group's replicas each failure domain may hold.
 
     A domain may hold a minority if the nodes allow a group to survive the loss of any domain of
-    that depth. Otherwise it has no limit.
+    that depth. In any case, it may hold no more than in the most widely spread existing group,
+    whose shards could not move otherwise.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -212,6 +222,11 @@ class _Domains:
             for depth in range(1, DEPTH_MAX + 1)
             if not fatal_failure_domain(best, depth)
         }
+        for group in layout.groups:
+            there = [places[node] for node in group.nodes]
+            for depth in range(1, min(map(len, there)) + 1) if len(there) == factor else ():
+                largest = max(Counter(place[:depth] for place in there).values())
+                self._limits[depth] = min(largest, self._limits.get(depth, factor))
         self._nodes = Counter(places.values())
 
     def admits(self, place: Place, there: Sequence[Place]) -> bool:

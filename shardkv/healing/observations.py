@@ -9,17 +9,38 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raft.types import GroupId
+from shardctrler.growth import auto_grow_enabled, is_filling
 from shardctrler.node_states import NodeState
-from shardctrler.types import CONTROLLER, RETIRED
-from shardkv.admin.replica_placement import place_of
+from shardctrler.replication_factor import is_metadata_record
+from shardctrler.types import CONTROLLER, RETIRED, ShardConfig, View
+from shardkv.admin.replica_placement import Place, place_of
+from shardkv.admin.replication_factor import desired_replication
 from shardkv.healing import failure_domains, leadership
-from shardkv.healing.cluster_view import ClusterView, GroupView, GrowthView, HealPolicy, NodeView
+from shardkv.healing.cluster_view import (
+    ClusterView,
+    GroupView,
+    GrowthView,
+    HealPolicy,
+    Link,
+    NodeView,
+)
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.growth import usable_nodes
-from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus
+from shardkv.healing.heartbeats import BEAT_SECONDS, Heartbeat
+from shardkv.healing.step_types import (
+    AbortChange,
+    AddVoters,
+    CreateGroups,
+    GatherLeaders,
+    HealingStep,
+    LeaderTransfer,
+    MoveReplica,
+    ReplaceReplica,
+    gids_of,
+)
+from shardkv.limits import COPIES
+from shardkv.protocol.admin import LedGroup, MemberStatus
 
-BEAT_SECONDS: Final = 0.8
-"""The heartbeat timeout, after which a node counts as unresponsive in this poll."""
 CONTACT_SECONDS: Final = 2.0
 """A replica is in contact with its leader if it has responded within this time."""
 AVOID_SECONDS: Final = 60.0
@@ -64,85 +85,115 @@ class ClusterObserver:
         self.voters: dict[int, frozenset[str]] = {}  # each group's voters at the last poll
         # when a voter was removed from a running node
         self.left_at: dict[tuple[int, str], float] = {}
-        self.moved_off: set[tuple[int, str]] = set()  # the voters that this healer is moving
+        self._removing: dict[int, str] = {}  # the voter of each group that this healer is removing
+        self._places: dict[str, Place] = {}  # remembered while a node is down
+        self._unjoined_since: dict[int, float] = {}
         self.polled_at = now
 
     def view(
         self,
-        beats: Mapping[str, Beat | None],
-        full: Mapping[str, FullBeat],
-        known: Mapping[int, bytes],
-        replication_factor: Mapping[GroupId, int],
-        growth: GrowthView | None,
+        replies: Mapping[str, Heartbeat | None],
+        cluster: View,
         states: Mapping[str, NodeState],
+        broken_links: frozenset[Link],
         policy: HealPolicy,
         now: float,
     ) -> ClusterView:
         """Return the cluster view for one poll, including the duration of each condition.
 
         Args:
-            full: The extended heartbeats of the nodes whose version sends them.
-            known: The UUID of each group in the controller's directory.
-            replication_factor: The replication factor of each joined group.
-            growth: The parameters for new groups, or None if automatic scale-out is disabled.
+            cluster: The configuration and the directory, as read before the poll.
             states: The placement state of each registered node.
         """
-        for name, found in beats.items():
+        for name, found in replies.items():
             if found is None:
                 self.silent_since.setdefault(name, now - BEAT_SECONDS)
-            elif found.running:
+            elif found.beat.running:
                 self.silent_since.pop(name, None)
             # Otherwise the node is starting. Its timer keeps running, because a node that never
             # finishes starting is no better than an unresponsive one.
+        responses = {name: found for name, found in replies.items() if found is not None}
+        # An out-of-service node is protected by its state, and uncordoning takes effect
+        # immediately.
+        active = {name for name, state in states.items() if state is NodeState.ACTIVE}
+        self.left_at = {which: at for which, at in self.left_at.items() if which[1] in active}
+        groups = self._group_views(responses, cluster, active, policy, now)
+        view = ClusterView(
+            nodes=tuple(
+                self._node_view(name, found, now)._replace(state=states.get(name, NodeState.ACTIVE))
+                for name, found in replies.items()
+            ),
+            groups=groups,
+            since_transfer=now - self.transferred_at,
+            growth=_growth_view(cluster),
+            config_number=cluster.config.number,
+            owners=tuple(map(int, cluster.config.shards)),
+            shard_bytes=_shard_bytes(len(cluster.config.shards), groups),
+            broken_links=broken_links,
+        )
+        return self._with_durations(view, policy, now)
+
+    def record_step(self, step: HealingStep, view: ClusterView, now: float) -> None:
+        """Note a step that the healer is about to execute, so that its effects count as its own."""
+        match step:
+            case AddVoters(gid, _, nodes, _):
+                self.started_changes[gid] = StartedChange(nodes, (), _next_id(view, gid))
+            case ReplaceReplica(gid, _, source, replica, to) | MoveReplica(
+                gid, _, source, replica, to, _
+            ):
+                is_live = isinstance(step, MoveReplica)
+                change = StartedChange((to,), (replica,), _next_id(view, gid), is_live)
+                self.started_changes[gid], self._removing[gid] = change, source
+            case LeaderTransfer() | GatherLeaders():
+                self.transferred_at = now
+                self.transferred_to |= dict.fromkeys(gids_of(step), step.to)
+            case AbortChange(blamed=blamed) if blamed:
+                self.avoided_at[blamed] = now
+            case CreateGroups():
+                # If a group's first node dies unseen, its ID must still not be used again.
+                self._unjoined_since = dict.fromkeys(gids_of(step), now) | self._unjoined_since
+
+    def _group_views(
+        self,
+        responses: Mapping[str, Heartbeat],
+        cluster: View,
+        active: set[str],
+        policy: HealPolicy,
+        now: float,
+    ) -> tuple[GroupView, ...]:
+        known = {int(gid): bytes(record.uuid) for gid, record in cluster.directory.groups.items()}
         leaders: dict[int, tuple[str, LedGroup]] = {}
-        for name, found in beats.items():
-            for led in found.led if found is not None else ():
+        for name, found in responses.items():
+            for led in found.beat.led:
                 if known.get(led.gid, led.uuid) != led.uuid:
                     continue  # This leader belongs to a superseded incarnation of the group.
                 best = leaders.get(led.gid)
                 # The leader with the highest term wins.
                 if best is None or led.term > best[1].term:
                     leaders[led.gid] = (name, led)
-        held = {
-            name: frozenset(found.replicas)
-            for name, found in beats.items()
-            if found is not None and found.running
+        held = {n: frozenset(one.beat.replicas) for n, one in responses.items() if one.beat.running}
+        seen = {gid for replicas in held.values() for gid, _ in replicas}.union(leaders)
+        self._unjoined_since = {
+            gid: self._unjoined_since.get(gid, now)
+            for gid in seen.union(self._unjoined_since) - {CONTROLLER, *known}
         }
-        # An out-of-service node is protected by its state, and uncordoning takes effect
-        # immediately.
-        active = {name for name, state in states.items() if state is NodeState.ACTIVE}
-        self.left_at = {which: at for which, at in self.left_at.items() if which[1] in active}
-        shares = {
-            (name, group.gid): group.busy / 1000
-            for name, found in full.items()
-            for group in found.work.groups
-        }
-        groups = tuple(
-            self._group_view(*leaders[gid], held, now)._replace(
-                replication_factor=replication_factor.get(GroupId(gid), 0),
-                work=shares.get((leaders[gid][0], gid), 0.0),
-                vacated=self._vacated_nodes(
-                    leaders[gid][1], active & held.keys(), now - policy.manual_transfer_seconds, now
-                ),
-            )
-            if gid in leaders
-            else GroupView(gid)
-            for gid in sorted(
-                {CONTROLLER, *(gid for gid in known if known[gid] != RETIRED), *leaders}
-            )
-        )
-        view = ClusterView(
-            nodes=tuple(
-                self._node_view(name, found, full.get(name), now)._replace(
-                    state=states.get(name, NodeState.ACTIVE)
+        factors, groups = desired_replication(cluster.directory), []
+        vacated_since = now - policy.manual_transfer_seconds
+        existing = [gid for gid in known if known[gid] != RETIRED]
+        for gid in sorted({CONTROLLER, *existing, *self._unjoined_since}):
+            group = GroupView(gid)
+            if gid in leaders:
+                node, led = leaders[gid]
+                is_joined = gid == CONTROLLER or gid in cluster.config.groups
+                group = self._group_view(node, led, held, now)._replace(
+                    replication_factor=factors.of(gid) if is_joined else 0,
+                    vacated=self._vacated_nodes(led, active & held.keys(), vacated_since, now),
                 )
-                for name, found in beats.items()
-            ),
-            groups=groups,
-            since_transfer=now - self.transferred_at,
-            growth=growth,
-        )
-        return self._with_durations(view, policy, now)
+                group = _with_load_and_size(group, responses[node], cluster.config)
+            if (since := self._unjoined_since.get(gid)) is not None:
+                group = group._replace(is_unjoined=True, unjoined_seconds=now - since)
+            groups.append(group)
+        return tuple(groups)
 
     def _with_durations(self, view: ClusterView, policy: HealPolicy, now: float) -> ClusterView:
         """Return the view with how long each delayed step has been called for."""
@@ -164,12 +215,11 @@ class ClusterObserver:
             self._conditions[name] = value, now
         return now - self._conditions[name][1]
 
-    def _node_view(
-        self, node: str, found: Beat | None, full: FullBeat | None, now: float
-    ) -> NodeView:
-        if found is None:
+    def _node_view(self, node: str, reply: Heartbeat | None, now: float) -> NodeView:
+        if reply is None:
             silent = now - self.silent_since[node]
-            return NodeView(node, silent, running=False)
+            return NodeView(node, silent, running=False, place=self._places.get(node, ()))
+        found, full, storage = reply
         seen = NodeView(
             node,
             0.0,
@@ -179,16 +229,21 @@ class ClusterObserver:
             running=bool(found.running),
             backoff_over=found.running != 2,
             avoided=now - self.avoided_at.get(node, float("-inf")) < AVOID_SECONDS,
+            volume=None if storage is None else storage.volume,
+            full_seconds=self._duration(
+                f"full/{node}", (found.has_disk_space, len(found.replicas)), now
+            ),
+            unused=() if storage is None else storage.unused,
         )
         if full is None:
             return seen
         work = full.work
+        self._places[node] = place_of(full.location, work.machine)
         return seen._replace(
             busy=work.busy / 1000,
             waited=work.waited / 1000,
             machine=work.machine,
-            place=place_of(full.location, work.machine),
-            disk_usage=full.disk_used / 1000,
+            place=self._places[node],
             is_new=bool(full.new),
         )
 
@@ -259,8 +314,8 @@ class ClusterObserver:
         """Return the nodes whose voter an operator removed while they ran, at or after `since`."""
         voters = frozenset([member.node for member in led.voters])
         for node in self.voters.get(led.gid, voters) - voters:
-            if (led.gid, node) in self.moved_off:
-                self.moved_off.remove((led.gid, node))
+            if self._removing.get(led.gid) == node:
+                del self._removing[led.gid]
             elif node in running:
                 self.left_at[led.gid, node] = now
         self.voters[led.gid] = voters
@@ -298,6 +353,41 @@ class ClusterObserver:
             since = now
         self.wiped_since[gid] = (wiped, since)
         return since
+
+
+def _growth_view(view: View) -> GrowthView | None:
+    config, directory = view
+    if not auto_grow_enabled(directory):
+        return None
+    known = frozenset([int(gid) for gid in directory.groups if not is_metadata_record(gid)])
+    joined = frozenset(map(int, config.groups))
+    filling = frozenset([gid for gid in joined if is_filling(directory, gid)])
+    copies = desired_replication(directory).default or COPIES
+    return GrowthView(copies, len(config.shards), joined, known, filling)
+
+
+def _with_load_and_size(group: GroupView, leader: Heartbeat, config: ShardConfig) -> GroupView:
+    if leader.full is not None:
+        group = group._replace(work=dict(leader.full.work.groups).get(group.gid, 0) / 1000)
+    if leader.storage is None or (sizes := dict(leader.storage.sizes).get(group.gid)) is None:
+        return group
+    # A group that has not applied the configuration yet does not know that shards are coming.
+    lacks_shards = not dict(sizes).keys() >= set(config.shards_of(GroupId(group.gid)))
+    return group._replace(shard_bytes=sizes, is_migrating=group.is_migrating or lacks_shards)
+
+
+def _shard_bytes(shards: int, groups: Sequence[GroupView]) -> tuple[int, ...]:
+    """Return the size of the largest copy of each shard, or () if no leader reports sizes."""
+    largest = [0] * shards
+    for shard, size in (pair for group in groups for pair in group.shard_bytes):
+        largest[shard] = max(largest[shard], size)
+    return tuple(largest) if any(group.shard_bytes for group in groups) else ()
+
+
+def _next_id(view: ClusterView, gid: int) -> int:
+    group = view.group(gid)
+    assert group is not None, "a step must refer to an observed group"
+    return group.next_id
 
 
 def _missing_replicas(

@@ -1,15 +1,16 @@
 """The self-healing planner: a pure function from a cluster view and a policy to the next step.
 
-`healer.py` observes the cluster and executes the step. The first of these rules that has a step
-wins:
+`healer.py` observes the cluster and executes the step. The rules only propose steps, and no step is
+chosen unless it passes `preconditions.py`. The first of these rules that has such a step wins:
 
 1. Cancel a change that cannot finish, replace lost replicas and add missing ones (`repair.py`).
-2. Move leadership off a full disk (`leadership.py`).
-3. Move replicas off draining nodes (`draining.py`).
-4. Spread each group over failure domains (`failure_domains.py`).
-5. Give every node its share of the replicas, and every group its share of the load and the data
+2. Discard groups whose creation cannot finish (`unjoined_groups.py`).
+3. Move leadership off a full disk (`leadership.py`).
+4. Move replicas off draining nodes (`draining.py`) and off full disks (`full_disks.py`).
+5. Spread each group over failure domains (`failure_domains.py`).
+6. Give every node its share of the replicas, and every group its share of the load and the data
    (`growth.py`).
-6. Choose the leaders (`leadership.py`).
+7. Choose the leaders (`leadership.py`).
 
 Only active nodes receive replicas and leadership (`shardctrler/node_states.py`). Two exceptions
 keep data safe and writable: an implicitly drained node takes a missing replica that no active node
@@ -18,9 +19,19 @@ can take, and a cordoned voter takes over from a leader whose disk is full if no
 
 from typing import NamedTuple
 
-from shardkv.healing import draining, failure_domains, growth, leadership, repair, reports
+from shardkv.healing import (
+    draining,
+    failure_domains,
+    full_disks,
+    growth,
+    leadership,
+    repair,
+    reports,
+    unjoined_groups,
+)
 from shardkv.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.healing.context import PlanningContext
+from shardkv.healing.preconditions import objections
 from shardkv.healing.step_types import HealingStep, describe
 
 
@@ -46,13 +57,22 @@ def plan(view: ClusterView, policy: HealPolicy) -> Plan:
         *[repair.cancel_change(context, group) for group in groups],
         *[repair.replace_lost_replica(context, group) for group in groups],
         *[repair.add_voters(context, group) for group in groups],
+        unjoined_groups.next_discard_step(context),
         *[leadership.move_off_full_disk(context, group) for group in groups],
         *[draining.next_drain_step(context, group) for group in groups],
+        *[full_disks.next_relief_step(context, group) for group in groups],
         failure_domains.next_spreading_step(context),
         growth.next_growth_step(context),
         leadership.next_placement_step(context),
     ]
-    step = next((candidate for candidate in candidates if candidate is not None), None)
+    step = next(
+        (
+            candidate
+            for candidate in candidates
+            if candidate is not None and not objections(context, candidate)
+        ),
+        None,
+    )
     if not policy.heal:
         would = "there is nothing to do" if step is None else f"otherwise it would {describe(step)}"
         context.reasons.append(f"self-healing is disabled (heal: false); {would}")

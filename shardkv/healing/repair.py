@@ -13,7 +13,7 @@ fewest.
 - Cancellation. A group has one change at a time, regardless of which process started it. The healer
   cancels its own change if the old node returns while the new replica is still catching up, if the
   new node dies, or if the group's leader cannot reach the new node. It cancels an operator's change
-  only if that can never finish, because the new node is dead or its replica was never created.
+  only if that can never finish: the new node is dead or full, or its replica was never created.
   (Only the process that was assigned a replica ID creates that replica, and only once.)
 - Replication factor. A group with fewer voters than its replication factor
   (`shardctrler/replication_factor.py`) gets more as nodes become available. If no factor is set,
@@ -22,8 +22,11 @@ fewest.
   an outage.
 """
 
+from functools import partial
+
 from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
+from shardkv.healing.preconditions import first_allowed
 from shardkv.healing.step_types import AbortChange, AddVoters, ReplaceReplica
 from shardkv.protocol.admin import MemberStatus
 from shardkv.util.text import group_name, with_verb
@@ -57,6 +60,8 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
             # wrong port or a firewall.
             reason = f"{group.leader} gets no response from {member.node}; check its peer address"
             blamed = member.node
+        elif not context.has_disk_space(member.node):
+            reason, blamed = f"the disk of {member.node} is full", member.node
         elif _is_orphan(context, group, member):
             reason, blamed = f"the replica was never created on {member.node}", member.node
     came_back = (
@@ -108,13 +113,25 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
     if context.is_at_repair_limit(name):
         return None
     for dead in gone:  # A replica without a target must not block the others.
-        to = _previous_location(context, group, dead) or context.best_target(group, dead.node)
-        if to is not None:
-            return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
+        step, objections = first_allowed(context, partial(_replacement, context, group, dead))
+        if step is not None:
+            return step
+        why = "every live node with free space already has one or is ineligible;"
+        if objections:
+            why = f"{objections[0].reason}, or"
         context.reasons.append(
-            f"{name} cannot replace its replica on {dead.node}: every live node with free "
-            f"space already has one or is ineligible; {context.target_advice(group)}"
+            f"{name} cannot replace its replica on {dead.node}: {why} "
+            f"{context.target_advice(group)}"
         )
+    return None
+
+
+def _replacement(
+    context: PlanningContext, group: GroupView, lost: MemberStatus, excluded: frozenset[str]
+) -> ReplaceReplica | None:
+    same = [lost.node] if _can_take_back(context, group, lost) and lost.node not in excluded else []
+    for to in same or context.targets(group, lost.node, (), excluded):
+        return ReplaceReplica(group.gid, group.leader, lost.node, lost.replica, to)
     return None
 
 
@@ -125,12 +142,10 @@ def _is_lost(context: PlanningContext, group: GroupView, member: MemberStatus) -
     return context.is_past_grace(member.node)
 
 
-def _previous_location(
-    context: PlanningContext, group: GroupView, lost: MemberStatus
-) -> str | None:
-    """Return the node that lost this replica, if it is back and can take a new one."""
+def _can_take_back(context: PlanningContext, group: GroupView, lost: MemberStatus) -> bool:
+    """Return whether the node that lost this replica is back and can take a new one."""
     node = context.nodes.get(lost.node)
-    if (
+    return (
         node is not None
         and lost.replica in group.wiped
         and not node.state.refuses_replicas
@@ -138,9 +153,7 @@ def _previous_location(
         and node.has_disk_space
         and not node.avoided
         and group.gid not in dict(node.replicas)
-    ):
-        return lost.node
-    return None
+    )
 
 
 def add_voters(context: PlanningContext, group: GroupView) -> AddVoters | None:
@@ -152,14 +165,24 @@ def add_voters(context: PlanningContext, group: GroupView) -> AddVoters | None:
         return None
     if not all(context.is_alive(member.node) for member in voters) or group.wiped:
         return None  # Wait until the voter returns or is replaced, then count again.
+    name = group_name(group.gid)
+    step, objections = first_allowed(context, partial(_additions, context, group))
+    if step is None and objections:
+        context.reasons.append(f"{name} cannot get more replicas: {objections[0].reason}")
+    return None if step is None or context.is_at_repair_limit(name) else step
+
+
+def _additions(
+    context: PlanningContext, group: GroupView, excluded: frozenset[str]
+) -> AddVoters | None:
     chosen: list[str] = []
-    while len(voters) + len(chosen) < group.replication_factor and (
-        free := context.targets(group, "", chosen)
+    while len(group.voters) + len(chosen) < group.replication_factor and (
+        free := context.targets(group, "", chosen, excluded)
     ):
         chosen.append(free[0])
-    count = len(voters) + len(chosen)
+    count = len(group.voters) + len(chosen)
     if count < group.replication_factor and count % 2 == 0:
         chosen = chosen[:-1]
-    if not chosen or context.is_at_repair_limit(group_name(group.gid)):
+    if not chosen:
         return None
     return AddVoters(group.gid, group.leader, tuple(chosen), group.replication_factor)

@@ -46,6 +46,8 @@ def _could_be_replaced(context: PlanningContext, node: NodeView) -> bool:
 
 def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
     name = group_name(group.gid)
+    if group.is_unjoined:
+        return  # It stores nothing, and `unjoined_groups.py` reports it.
     if not group.leader:
         context.reasons.append(
             f"{name} has no leader: if it has lost its quorum, self-healing cannot repair "
@@ -62,7 +64,7 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
             )
             context.reasons.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
         elif risk := too_few_voters_warning(len(voters), len(voters.union(context.active))):
-            more = context.best_target(group) or "NODE"
+            more = next(iter(context.targets(group)), "NODE")
             context.reasons.append(
                 f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`"
             )
@@ -70,7 +72,7 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
 
 def report_colocated(context: PlanningContext, group: GroupView) -> None:
     """Warn if a group has an avoidable single point of failure."""
-    if len(group.voters) < COPIES or group.changing:
+    if len(group.voters) < COPIES or group.changing or group.is_unjoined:
         return  # With fewer replicas, their number is the real problem.
     if risk := context.avoidable_risk([member.node for member in group.voters]):
         where, nodes = risk

@@ -71,7 +71,7 @@ def peak_of(totals: Mapping[str, float]) -> tuple[float, str]:
     return totals[node] * len(totals) / total if total else 1.0, node
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=32)
 def plan_moves(
     owners: tuple[int, ...],
     groups: tuple[GroupSpec, ...],
@@ -79,6 +79,7 @@ def plan_moves(
     others: tuple[Weights, ...],
     pinned: frozenset[int],
     targets: frozenset[str],
+    barred: frozenset[tuple[int, int]] = frozenset(),
 ) -> tuple[tuple[int, int], ...]:
     """Return the (shard, new owner) pairs that lower one kind's peak, or () if not worth it.
 
@@ -87,6 +88,7 @@ def plan_moves(
         others: The samples of the other kind, if any.
         pinned: The shards that must stay.
         targets: The nodes that may receive data.
+        barred: The pairs of groups (source, destination) between which no shard may move.
     """
 
     def peak(placed: Sequence[int], weights: Weights) -> float:
@@ -95,7 +97,7 @@ def plan_moves(
     if any(peak(owners, weights) < UNEVEN for weights in samples):
         return ()
     means = [mean_of(kind) for kind in (samples, others) if kind]
-    moves = _relieve_peak(owners, groups, means, pinned, targets)
+    moves = _relieve_peak(owners, groups, means, pinned, targets, barred)
     placed = [dict(moves).get(shard, gid) for shard, gid in enumerate(owners)]
     helps = all(peak(placed, each) <= peak(owners, each) * (1 - GAIN) for each in samples)
     return tuple(sorted(moves)) if helps else ()
@@ -107,6 +109,7 @@ def _relieve_peak(
     means: Sequence[Weights],
     pinned: Collection[int],
     targets: Collection[str],
+    barred: Collection[tuple[int, int]],
 ) -> list[tuple[int, int]]:
     """Move shards off the node with the most of `means[0]`, while no total exceeds its limit."""
     nodes_of, weights = dict(groups), means[0]
@@ -122,7 +125,11 @@ def _relieve_peak(
         options = []
         for source in [gid for gid, nodes in groups if worst in nodes]:
             gains = {to: [n for n in nodes_of[to] if n not in nodes_of[source]] for to in others}
-            usable = [to for to in others if all(node in targets for node in gains[to])]
+            usable = [
+                to
+                for to in others
+                if (source, to) not in barred and all(node in targets for node in gains[to])
+            ]
             options += [
                 (max([load[worst] - weight, *[load[n] + weight for n in gains[to]]]), shard, to)
                 for shard, (gid, weight) in enumerate(zip(owners, weights, strict=True))

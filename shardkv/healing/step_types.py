@@ -73,6 +73,17 @@ class CreateGroups(NamedTuple):
 
     groups: tuple[GroupSpec, ...]
     number: int  # the configuration on which the decision was based
+    nodes: tuple[str, ...]  # the nodes that could have received a replica
+    moves: tuple[tuple[int, int], ...]  # (shard, new owner)
+    later_moves: tuple[tuple[int, int], ...] = ()  # the rest of the shares, which does not fit yet
+
+
+class DiscardGroups(NamedTuple):
+    """A step that deletes groups that have never joined a configuration."""
+
+    gids: tuple[int, ...]
+    number: int  # the configuration on which the decision was based
+    reason: str
 
 
 class MoveShards(NamedTuple):
@@ -81,6 +92,7 @@ class MoveShards(NamedTuple):
     moves: tuple[tuple[int, int], ...]  # (shard, new owner)
     number: int  # the configuration on which the decision was based
     reason: str
+    filled: tuple[int, ...] = ()  # the filling groups whose share is complete afterward
 
 
 HealingStep: TypeAlias = (
@@ -91,13 +103,14 @@ HealingStep: TypeAlias = (
     | GatherLeaders
     | MoveReplica
     | CreateGroups
+    | DiscardGroups
     | MoveShards
 )
 
 
 def is_repair(step: HealingStep) -> bool:
     """Return whether a step restores replicas, as opposed to rebalancing a healthy cluster."""
-    return isinstance(step, ReplaceReplica | AddVoters | AbortChange)
+    return isinstance(step, ReplaceReplica | AddVoters | AbortChange | DiscardGroups)
 
 
 def gids_of(step: HealingStep) -> tuple[int, ...]:
@@ -106,8 +119,10 @@ def gids_of(step: HealingStep) -> tuple[int, ...]:
         return tuple([transfer.gid for transfer in step.transfers])
     if isinstance(step, CreateGroups):
         return tuple([group.gid for group in step.groups])
+    if isinstance(step, DiscardGroups):
+        return step.gids
     if isinstance(step, MoveShards):
-        return tuple(sorted({gid for _, gid in step.moves}))
+        return tuple(sorted({gid for _, gid in step.moves}.union(step.filled)))
     return (step.gid,)
 
 
@@ -131,12 +146,16 @@ def describe(step: HealingStep) -> str:
             return f"transfer leadership of {names} to {to}: {reason}"
         case MoveReplica(gid, _, source, _, to, reason):
             return f"move {group_name(gid)}'s replica from {source} to {to}: {reason}"
-        case CreateGroups(groups, _):
+        case CreateGroups(groups):
             places = [f"{group_name(gid)} on {', '.join(nodes)}" for gid, nodes in groups]
             return f"create {_first_few(places)} to give every node its share of the shards"
+        case DiscardGroups(gids, _, reason):
+            return (
+                f"discard {_first_few([*map(group_name, gids)])}, which never had shards: {reason}"
+            )
         case MoveShards(moves, _, reason):
             places = [f"shard {shard} to {group_name(gid)}" for shard, gid in moves]
-            return f"move {_first_few(places)}: {reason}"
+            return f"move {_first_few(places) or 'no more shards'}: {reason}"
 
 
 def _first_few(items: Sequence[str]) -> str:

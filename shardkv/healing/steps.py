@@ -13,7 +13,11 @@ from types import UnionType
 from typing import Final
 
 from labrpc.transport import Transport
-from shardctrler.assignment import move_shards_command
+from shardctrler.assignment import (
+    discard_groups_command,
+    join_with_shards_command,
+    move_shards_command,
+)
 from shardctrler.client import ControllerClient
 from shardctrler.types import ConfigNumber, View
 from shardkv.admin import configuration, replica_moves
@@ -25,6 +29,7 @@ from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
     CreateGroups,
+    DiscardGroups,
     GatherLeaders,
     HealingStep,
     LeaderTransfer,
@@ -39,7 +44,7 @@ log = logging.getLogger("shardkv.healing")
 STEP_SECONDS: Final = 4.0
 """The timeout for one step, after which the healer plans again."""
 BOOTSTRAP_SECONDS: Final = 10.0
-"""The timeout for creating groups. An interrupted creation is resumed by a later step."""
+"""The timeout for creating groups. A later step resumes or discards an interrupted creation."""
 
 
 async def execute_step(
@@ -63,12 +68,22 @@ async def execute_step(
             transport,
             step.groups,
             expect=ConfigNumber(step.number),
+            few_copies=True,  # The preconditions ensure that no shard ends up with fewer.
+            command=partial(
+                join_with_shards_command,
+                moves=dict(step.moves),
+                filling={gid for _, gid in step.later_moves},
+            ),
             deadline=now + BOOTSTRAP_SECONDS,
             progress=log.info,
         )
         return
-    if isinstance(step, MoveShards):
-        command = move_shards_command(view, dict(step.moves))
+    if isinstance(step, MoveShards | DiscardGroups):
+        command = (
+            move_shards_command(view, dict(step.moves), step.filled)
+            if isinstance(step, MoveShards)
+            else discard_groups_command(view, step.gids)
+        )
         await controller.change(command, expect=ConfigNumber(step.number), timeout=STEP_SECONDS)
         return
     operator = Operator(transport, view.directory.client_addresses())

@@ -24,6 +24,7 @@ from raft.host.host import Host
 from raft.types import NO_REPLICA
 from shardctrler.last_backup import last_backup_time
 from shardctrler.node_states import NodeState
+from shardctrler.types import View
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.readiness import reasons_not_ready
@@ -134,9 +135,9 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Family]:
         start, status, node = self._start, self._start.status(), self._running()
         if node is None:
-            yield from _node_metrics(status, ())
+            yield from _node_metrics(status, None)
         else:
-            yield from _node_metrics(status, node.missing_replicas(), node.synced_groups())
+            yield from _node_metrics(status, node.view, node.synced_groups())
         yield from _http(self._http())
         yield from _access_metrics(start.access())
         yield from _replica_metrics(status)
@@ -176,7 +177,7 @@ class _NodeCollector(Collector):
 
 
 def _node_metrics(
-    status: NodeStatus, missing: Sequence[int], synced: Collection[int] = ()
+    status: NodeStatus, view: View | None, synced: Collection[int] = ()
 ) -> Iterator[Family]:
     info = GaugeMetricFamily(
         "shardkv_node_info",
@@ -185,7 +186,7 @@ def _node_metrics(
     )
     info.add_metric((status.node, status.cluster.hex(), status.version), 1)
     yield info
-    ready = not reasons_not_ready(status, missing, synced)
+    ready = not reasons_not_ready(status, view, synced)
     yield _gauge("shardkv_ready", "1 if the node is ready according to /readyz.", int(ready))
     yield _gauge(
         "shardkv_tasks", "Number of tasks on the node's event loop.", len(asyncio.all_tasks())

@@ -18,7 +18,7 @@ from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import AuditEndpoint
 from shardkv.node.compaction import Compactor
-from shardkv.node.event_log import EventRecorder, missing_replicas
+from shardkv.node.event_log import EventRecorder
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
@@ -102,10 +102,6 @@ class RunningNode(NamedTuple):
     def hint_status(self) -> HintQueueStatus | None:
         """Return the status of this node's hinted writes."""
         return None if self.assembly.hint_queue is None else self.assembly.hint_queue.status()
-
-    def missing_replicas(self) -> list[int]:
-        """See `shardkv.node.event_log.missing_replicas`."""
-        return [] if self.view is None else missing_replicas(self.start.node, self.host, self.view)
 
     def synced_groups(self) -> Collection[int]:
         """Return the groups whose local replica has caught up at least once since startup."""

@@ -1,9 +1,10 @@
 """Monitoring endpoints: `/status`, the health probes, `/cluster`, `/events` and `/metrics`."""
 
 import re
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
+from shardctrler.types import View
 from shardkv.access.rules import AccessRule, is_allowed
 from shardkv.diagnosis.readiness import leaderless_replicas, reasons_not_ready
 from shardkv.http.cluster_events import ClusterMonitor
@@ -20,11 +21,11 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 def health_document(
     status: NodeStatus,
     warnings: tuple[str, ...] = (),
-    missing: Sequence[int] = (),
+    view: View | None = None,
     synced: Collection[int] = (),
 ) -> dict[str, Any]:
     """Return the body of `/health` and `/readyz`. `warnings` do not affect readiness."""
-    reasons = reasons_not_ready(status, missing, synced)
+    reasons = reasons_not_ready(status, view, synced)
     leaderless = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, synced)]
     former = [
         f"this node still has a replica of the former group {replica.gid}; delete it with "
@@ -41,7 +42,7 @@ def health_document(
 
 
 def status_document(
-    status: NodeStatus, missing: Sequence[int] = (), synced: Collection[int] = ()
+    status: NodeStatus, view: View | None = None, synced: Collection[int] = ()
 ) -> dict[str, Any]:
     """Return the body of `/status`: the node's local view of itself and its replicas."""
     return {
@@ -49,7 +50,7 @@ def status_document(
         "cluster": status.cluster.hex(),
         "version": status.version,
         "state": status.state,
-        "ready": not reasons_not_ready(status, missing, synced),
+        "ready": not reasons_not_ready(status, view, synced),
         "pid": status.pid,
         "uptime_seconds": status.uptime_ms // 1000,
         "addresses": {"client": status.client, "peer": status.peer, "http": status.http},
@@ -127,7 +128,7 @@ class StatusHandlers:
         node = self._running()
         if node is None:
             return json_reply(status_document(self._status()))
-        document = status_document(self._status(), node.missing_replicas(), node.synced_groups())
+        document = status_document(self._status(), node.view, node.synced_groups())
         return json_reply(document)
 
     async def health(self, request: RequestContext) -> Reply:
@@ -138,8 +139,7 @@ class StatusHandlers:
             document = health_document(status, warnings)
         else:
             warnings += node.warnings()
-            missing, synced = node.missing_replicas(), node.synced_groups()
-            document = health_document(status, warnings, missing, synced)
+            document = health_document(status, warnings, node.view, node.synced_groups())
         code = 503 if document["reasons"] else 200
         # An unauthenticated probe gets no details.
         if not is_allowed(AccessRule.USER, request.principal.user):

@@ -29,7 +29,7 @@ from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
-from shardctrler.types import CONTROLLER, View
+from shardctrler.types import CONTROLLER
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
@@ -345,19 +345,6 @@ class EventRecorder:
         for name, status in found.seen.items():
             what = "silent" if status is None else "back"
             self._record_events([NodeEvent(name, what, 0)])
-
-
-def missing_replicas(node: str, host: Host, view: View) -> list[int]:
-    """Return the groups whose directory entry lists `node` but that have no replica there.
-
-    Either the node has lost its data, or the replica is about to be created, or its removal has not
-    reached the controller yet.
-    """
-    return [
-        gid
-        for gid, group in sorted(view.directory.groups.items())
-        if gid not in host.replicas and any(member.node == node for member in group.members)
-    ]
 
 
 def _local_group_view(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:

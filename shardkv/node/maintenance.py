@@ -13,8 +13,11 @@ from raft.types import GroupId
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import LocalNodeState
+from shardkv.healing.peer_links import serve_peer_checks
 from shardkv.node.assembly import GroupServices
 from shardkv.node.replica_removal import ReplicaRemoval
+from shardkv.protocol.placement import GroupSize
+from shardkv.statemachine.rows import ABSENT_RECORD
 from shardkv.verify.service import VerifyService
 
 
@@ -26,8 +29,9 @@ class Maintenance:
     run in between.
 
     Args:
+        transport, peer_transport: The transports of the client port and the peer port.
         retire: Stops the local replica of a group and deletes it durably.
-        own: Returns the state that this node reports in its heartbeats.
+        own: Returns the state that this node reports in its heartbeats, except for its shards.
 
     Attributes:
         verifier: Answers the RPCs that compare the replicas of a group.
@@ -40,21 +44,44 @@ class Maintenance:
         host: Host,
         assembly: GroupServices,
         transport: Transport,
+        peer_transport: Transport,
         *,
         rng: Random,
         retire: Callable[[GroupId], Awaitable[None]],
         own: Callable[[], LocalNodeState],
         policy: HealPolicy,
     ) -> None:
+        self._assembly = assembly
+        serve_peer_checks(host.node, transport, peer_transport, lambda: assembly.feed.view)
         self.verifier = VerifyService(host, retire, rng)
         self.verifier.serve(transport)
         self.healer = Healer(
             host,
             transport,
             view=lambda: assembly.feed.view,
-            own=own,
+            own=lambda: self._with_shards(own()),
             moving=lambda gid: bool(assembly.migrating_shards(GroupId(gid))),
             controller=assembly.client,
             policy=policy,
         )
-        self.replica_removal = ReplicaRemoval(host, assembly.feed, transport, retire)
+        self.replica_removal = ReplicaRemoval(
+            host, assembly.feed, transport, retire, self._is_unused
+        )
+
+    def _with_shards(self, state: LocalNodeState) -> LocalNodeState:
+        gids = sorted(self._assembly.groups)
+        sizes = [
+            GroupSize(gid, tuple(self._assembly.stored_bytes(gid).items()))
+            for gid in gids
+            if self._assembly.groups[gid].server.replica.is_leader
+        ]
+        view = self._assembly.feed.view
+        unjoined = [gid for gid in gids if view is not None and gid not in view.directory.groups]
+        unused = [gid for gid in unjoined if self._is_unused(gid)]
+        return state._replace(sizes=tuple(sizes), unused=tuple(unused))
+
+    def _is_unused(self, gid: GroupId) -> bool:
+        """Return whether the local replica of a data group has never held a shard."""
+        group = self._assembly.groups.get(gid)
+        records = () if group is None else group.server.machine.status.records
+        return group is not None and all(record == ABSENT_RECORD for record in records)

@@ -10,6 +10,9 @@ Invariant: a replica that is still a member is never deleted. A node responds on
 belongs to a member. IDs are never reused, so that response stays true forever, whichever node sent
 it and however long it was delayed. A deleted replica leaves a tombstone, so the node never accepts
 that ID again.
+
+The replica of a discarded group is deleted too (`shardkv/healing/unjoined_groups.py`). The
+controller's record proves that the group has never owned a shard, and the replica must confirm it.
 """
 
 import asyncio
@@ -22,6 +25,7 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
+from shardctrler.growth import is_discarded
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
 from shardkv.server.config_feed import ConfigFeed
@@ -44,6 +48,7 @@ class ReplicaRemoval:
     Args:
         feed: Provides the addresses of the cluster's nodes.
         retire: Stops the local replica of a group and deletes it durably.
+        is_unused: Returns whether the local replica of a group has never held a shard.
     """
 
     def __init__(
@@ -52,11 +57,13 @@ class ReplicaRemoval:
         feed: ConfigFeed,
         transport: Transport,
         retire: Callable[[GroupId], Awaitable[None]],
+        is_unused: Callable[[GroupId], bool],
     ) -> None:
         self._host = host
         self._feed = feed
         self._transport = transport
         self._retire = retire
+        self._is_unused = is_unused
         self._loop = asyncio.get_running_loop()
         self._removed_since: dict[GroupId, float] = {}  # when the removal became known
         self._leaderless_since: dict[GroupId, float] = {}
@@ -72,8 +79,9 @@ class ReplicaRemoval:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             for gid, replica in list(self._host.replicas.items()):
-                healthy = self._is_healthy(gid, replica)
-                removed = not healthy and await self._is_removed(gid, replica)
+                removed = self._is_discarded(gid) or (
+                    not self._is_healthy(gid, replica) and await self._is_removed(gid, replica)
+                )
                 # The replica may have been replaced while the peers were queried.
                 if removed and self._host.replicas.get(gid) is replica:
                     log.warning(
@@ -83,6 +91,10 @@ class ReplicaRemoval:
                     await self._retire(gid)
                     self._removed_since.pop(gid, None)
                     self._leaderless_since.pop(gid, None)
+
+    def _is_discarded(self, gid: GroupId) -> bool:
+        view = self._feed.view
+        return view is not None and is_discarded(view.directory, gid) and self._is_unused(gid)
 
     def _is_healthy(self, gid: GroupId, replica: Replica) -> bool:
         """Return whether the replica considers itself a member and has a live leader."""

@@ -10,9 +10,9 @@ from shardkv.protocol.admin import FullBeat
 BEAT_3: Final = "admin.beat3"
 """Like `admin.beat2`, plus the capacity of the node's disk and the size of its shards."""
 CHECK_PEERS: Final = "admin.check_peers"
-"""Ask a node which other nodes it can reach at their registered peer addresses."""
+"""Ask a node which other nodes it can reach at their registered addresses."""
 PING: Final = "peer.ping"
-"""The only call on the peer port. The request is `Nothing`, and the reply is `Pong`."""
+"""A call that both ports answer. The request is `Nothing`, and the reply is `Pong`."""
 
 
 class Volume(NamedTuple):
@@ -37,7 +37,7 @@ class StorageBeat(NamedTuple):
     full: FullBeat
     volume: Volume
     sizes: tuple[GroupSize, ...]  # one for each data group that the node leads
-    unused: tuple[int, ...]  # the data groups whose local replica has never held a shard
+    unused: tuple[int, ...]  # the unjoined groups whose local replica has never held a shard
 
 
 class PeerCheck(NamedTuple):

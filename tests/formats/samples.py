@@ -46,6 +46,8 @@ from raft.types import (
 )
 from shardctrler import codec
 from shardctrler import commands as controller
+from shardctrler.assignment import discard_groups_command
+from shardctrler.growth import is_discarded, is_filling, with_filling
 from shardctrler.node_states import NodeState, is_migrated, set_states_command, state_of
 from shardctrler.types import (
     Access,
@@ -58,6 +60,7 @@ from shardctrler.types import (
     ShardConfig,
     ShardId,
     View,
+    first_config,
 )
 from shardkv.hinted_handoff import rows as hinted_rows
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
@@ -469,7 +472,7 @@ def samples() -> dict[str, Sample]:
     for number, order in enumerate(CONTROLLER, 1):
         name = f"log: controller's command {number} {type(order).__name__}"
         found[name] = (controller.encode_command(order), controller.decode_command, order)
-    return found | _node_states() | _on_disk()
+    return found | _node_states() | _growth_records() | _on_disk()
 
 
 def _node_states() -> dict[str, Sample]:
@@ -489,6 +492,39 @@ def _node_states() -> dict[str, Sample]:
         raw = controller.encode_command(controller.Request(1, 2, 1, change))
         found[f"log: node state {state.name}"] = (raw, read, (state, True))
     return found
+
+
+def _growth_records() -> dict[str, Sample]:
+    """The commands that mark group 9 as filling, as complete and as discarded."""
+
+    def read(raw: bytes) -> tuple[bool, bool]:
+        command = controller.decode_command(raw)
+        assert isinstance(command, controller.Request)
+        assert isinstance(command.change, controller.Adopt)
+        directory = command.change.view.directory
+        return is_filling(directory, 9), is_discarded(directory, 9)
+
+    def marked(*, filling: bool) -> controller.Adopt:
+        return controller.Adopt(
+            View(VIEW.config, with_filling(VIEW.directory, [9], filling=filling))
+        )
+
+    changes = {
+        "filling": (marked(filling=True), (True, False)),
+        "filled": (marked(filling=False), (False, False)),
+        "discarded": (
+            discard_groups_command(View(first_config(4), VIEW.directory), [9]),
+            (False, True),
+        ),
+    }
+    return {
+        f"log: {name} group": (
+            controller.encode_command(controller.Request(1, 2, 1, change)),
+            read,
+            value,
+        )
+        for name, (change, value) in changes.items()
+    }
 
 
 def _key_history() -> bytes:

@@ -121,9 +121,13 @@ def test_reaching_the_wrong_node_does_not_look_like_reaching_the_wrong_cluster()
 
 
 def growing(*nodes: NodeView, new: float = 0.0, close: float = 0.0) -> ClusterView:
-    growth = GrowthView(3, 1, 64, frozenset({1}), frozenset({1}))
+    growth = GrowthView(3, 64, frozenset({1}), frozenset({1}))
     return replace(
-        cluster(*nodes, group(1)), growth=growth, stable_seconds=new, colocated_seconds=close
+        cluster(*nodes, group(1)),
+        growth=growth,
+        stable_seconds=new,
+        colocated_seconds=close,
+        owners=(1,) * 64,
     )
 
 

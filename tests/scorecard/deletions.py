@@ -196,6 +196,23 @@ _ROWS = (
         SLOW_LINKS + "a_keepalive_requires_a_key_to_be_both_absent_and_present",
         Edit("shardkv.client.txn.keepalive", "key, None))", "key, 0))"),
     ),
+    (
+        "N35", "a replica of a discarded group is deleted although it has held a shard",
+        "shardkv/node/test_replica_removal.py::test_"
+        "only_an_unused_replica_of_a_discarded_group_is_deleted",
+        Edit("shardkv.node.replica_removal", " and self._is_unused(gid)", ""),
+    ),
+    (
+        "N36", "a discard creates no configuration, so a concurrent join succeeds too",
+        "shardctrler/test_assignment.py::test_"
+        "a_discard_and_a_join_of_the_same_group_exclude_each_other",
+        Edit("shardctrler.assignment", "= move_shards_command(view, {}).view", "= view"),
+    ),
+    (
+        "N37", "a group is discarded although one of its replicas has held a shard",
+        "shardkv/healing/test_unjoined_groups.py::test_a_group_stays_if_a_replica_has_held_a_shard",
+        Edit("shardkv.healing.unjoined_groups", "group.gid not in node.unused", "False"),
+    ),
 )  # fmt: skip
 
 

@@ -43,12 +43,12 @@ def rows() -> list[Row]:
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                              "test_a_replica_stays_while_another_one_lags")),
         Row("V06", "a group that has left is replaced by a new one",
-            Edit("shardkv.healing.growth", "if group.gid in growth.known]",
+            Edit("shardkv.healing.group_count", "if group.gid in growth.known]",
                  "if group.gid in growth.joined]"),
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                              "test_a_group_that_has_left_is_neither_joined_again_nor_replaced")),
         Row("V07", "an outage causes new groups",
-            Edit("shardkv.healing.growth", "if _down_nodes(context) and not", "if False and not"),
+            Edit("shardkv.healing.group_count", "if node.node not in present", "if False"),
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                 "test_new_node_relieves_the_node_that_replaced_a_dead_one")),
         Row("V08", "a replica moves into a failure domain that its group already uses",

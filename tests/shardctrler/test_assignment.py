@@ -2,8 +2,14 @@
 
 from collections import Counter
 
-from shardctrler.assignment import join_command, move_shards_command
-from shardctrler.commands import Join, JoiningGroup, RegisterNode
+from shardctrler.assignment import (
+    discard_groups_command,
+    join_command,
+    join_with_shards_command,
+    move_shards_command,
+)
+from shardctrler.commands import Code, Join, JoiningGroup, RegisterNode
+from shardctrler.growth import is_discarded, is_filling
 from shardctrler.machine import ControllerMachine, dry_run
 from shardctrler.types import GroupMember, NodeAddresses, View
 
@@ -54,3 +60,28 @@ def test_a_node_that_registers_in_the_meantime_is_kept() -> None:
 
         assert "n9" in after.directory.nodes
         assert after.config.groups.keys() <= after.directory.groups.keys()
+
+
+def test_a_group_is_filling_from_its_first_batch_until_its_last() -> None:
+    before = two_groups()
+    later = dry_run(before, RegisterNode("n9", NodeAddresses("n9:1", "n9:2")))
+
+    first = dry_run(later, join_with_shards_command(before, join(3), {0: 3}, [3]))
+    last = dry_run(first, move_shards_command(first, {1: 3}, [3]))
+
+    assert first.config.shards_of(3) == (0,) and is_filling(first.directory, 3)
+    assert last.config.shards_of(3) == (0, 1) and not is_filling(last.directory, 3)
+
+
+def test_a_discard_and_a_join_of_the_same_group_exclude_each_other() -> None:
+    view = skewed()
+    discard, joins = discard_groups_command(view, [3]), (join(3), join_command(view, join(3)))
+
+    discarded = dry_run(view, discard)
+
+    assert is_discarded(discarded.directory, 3) and discarded.config.shards == view.config.shards
+    assert [dry_run(discarded, one).code for one in joins] == [
+        Code.UUID_DIFFERS,
+        Code.HISTORY_DIFFERS,
+    ]
+    assert all(dry_run(dry_run(view, one), discard).code is Code.HISTORY_DIFFERS for one in joins)

@@ -14,10 +14,12 @@ from shardkv.healing.step_types import (
     AddVoters,
     CreateGroups,
     HealingStep,
+    LeaderTransfer,
     MoveReplica,
     MoveShards,
     ReplaceReplica,
 )
+from shardkv.protocol.placement import Volume
 from tests.support.planner_views import cluster, group
 
 STEPS_MAX = 500
@@ -38,7 +40,13 @@ class InstantCluster:
         self.groups = groups or {0: self.names[:3], 1: self.names[:3]}
         self.owners = list(balance([0] * shards, self.groups.keys() - {0}))
         self.states: dict[str, NodeState] = {}
+        self.disks: dict[str, int] = {}
+        """The capacity of each node in bytes, if it is limited."""
         self.filled: dict[str, float] = {}
+        """The fraction of each disk that other files use."""
+        self.shard_bytes = 0
+        self.broken_links: set[tuple[str, str]] = set()
+        self.filling: set[int] = set()
         self._used: set[str] = set()
         self.dead: set[str] = set()
         self.unjoined: set[int] = set()
@@ -50,32 +58,45 @@ class InstantCluster:
     def _node(self, name: str) -> NodeView:
         state = self.states.get(name, NodeState.ACTIVE)
         if name in self.dead:
-            return NodeView(name, 700.0, running=False, state=state)
+            return NodeView(name, 700.0, running=False, state=state, place=self.place(name))
         replicas = tuple((gid, 1) for gid, nodes in self.groups.items() if name in nodes)
+        total = self.disks.get(name, 1 << 40)
+        free = int(total * (1 - self.filled.get(name, 0.0))) - self.stored(name)
         facts = {
             "place": self.place(name),
             "machine": name,
-            "disk_usage": self.filled.get(name, 0.0),
+            "volume": Volume(name, free, total, total // 20),
+            "has_disk_space": free >= total // 20,
+            "full_seconds": 100.0,
+            "unused": tuple(self.unjoined),
         }
         self._used |= {name} if replicas else set()
         return NodeView(name, 0.0, replicas, state=state, is_new=name not in self._used, **facts)
+
+    def stored(self, name: str) -> int:
+        return self.shard_bytes * sum(name in self.groups[gid] for gid in self.owners)
 
     def view(self) -> ClusterView:
         groups = []
         for gid, names in self.groups.items():
             leader, *heard = [name for name in names if name not in self.dead]
-            factor = self.replication_factor
+            facts = {"replication_factor": self.replication_factor, "in_contact": heard}
             groups.append(
-                group(gid, leader, " ".join(names), in_contact=heard, replication_factor=factor)
+                group(gid, leader, " ".join(names), is_unjoined=gid in self.unjoined, **facts)
             )
         known = frozenset(self.groups) - {0} - self.unjoined
-        growth = GrowthView(self.replication_factor or 3, 1, len(self.owners), known, known)
+        growth = GrowthView(
+            self.replication_factor or 3, len(self.owners), known, known, frozenset(self.filling)
+        )
         return replace(
             cluster(*map(self._node, self.names), *groups, uneven=0.0),
             growth=growth if self.grows else None,
             colocated_seconds=100.0,
             stable_seconds=100.0,
             owners=tuple(self.owners),
+            shard_bytes=(self.shard_bytes,) * len(self.owners),
+            broken_links=frozenset(self.broken_links),
+            config_number=1,
             measurements=self.measurements,
         )
 
@@ -86,19 +107,28 @@ class InstantCluster:
                 return
             yield step
             match step:
-                case CreateGroups(specs, _):
+                case CreateGroups(specs, _, _, moves, later):
                     self.groups |= {spec.gid: list(spec.nodes) for spec in specs}
                     self.unjoined -= {spec.gid for spec in specs}
-                    self.owners = list(
-                        balance(self.owners, self.groups.keys() - {0} - self.unjoined)
-                    )
+                    self.filling |= {gid for _, gid in later}
+                    self._move(moves)
                 case MoveReplica(gid, _, away, _, to, _) | ReplaceReplica(gid, _, away, _, to):
                     self.groups[gid][self.groups[gid].index(away)] = to
+                case LeaderTransfer(gid, _, to, _, _):
+                    self.groups[gid].sort(key=lambda name, to=to: name != to)
                 case AddVoters(gid, _, more, _):
                     self.groups[gid] += more
-                case MoveShards(moves, _, _):
-                    self.owners = [dict(moves).get(*each) for each in enumerate(self.owners)]
+                case MoveShards(moves, _, _, filled):
+                    self.filling -= set(filled)
+                    self._move(moves)
         raise AssertionError("the planner never stops")
+
+    def _move(self, moves: tuple[tuple[int, int], ...]) -> None:
+        """Move the shards, and check that every disk holds both copies at once."""
+        for name, total in self.disks.items():
+            arriving = self.shard_bytes * sum(name in self.groups[gid] for _, gid in moves)
+            assert not arriving or self.stored(name) + arriving < 0.95 * total, f"{name} is full"
+        self.owners = [dict(moves).get(*each) for each in enumerate(self.owners)]
 
     def settle(self) -> tuple[str, ...]:
         """Take all steps, and return what the planner reports in the end."""

@@ -33,7 +33,9 @@ access.who           OPEN     ANSWERED
 admin.balance        USER     DEFERRED
 admin.beat           OPERATE  DEFERRED
 admin.beat2          OPERATE  DEFERRED
+admin.beat3          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
+admin.check_peers    OPERATE  DEFERRED
 admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
@@ -79,6 +81,7 @@ list.export          KEYS     DEFERRED
 list.level           KEYS     DEFERRED
 list.range           KEYS     DEFERRED
 news                 KEYS     DEFERRED
+peer.ping            OPERATE  DEFERRED
 queue                KEYS     DEFERRED
 read                 KEYS     DEFERRED
 recover.left         OPERATE  UNREGISTERED

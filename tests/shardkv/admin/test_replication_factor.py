@@ -127,7 +127,7 @@ def test_replication_factor_is_lowered_before_removing_a_voter() -> None:
         "the number of voters is unchanged"
     )
     assert factors_before_change(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(
-        3, {2: 3}
+        3
     ), "n4 was about to be promoted"
     assert factors_before_change(
         MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)
@@ -142,7 +142,7 @@ def test_adding_a_voter_back_restores_replication_factor() -> None:
     assert factors_after_change(1, 3, ReplicationFactors(5, {1: 2})) == ReplicationFactors(
         5, {1: 3}
     )
-    assert factors_after_change(1, 4, ReplicationFactors(3)) == ReplicationFactors(3)
+    assert factors_after_change(1, 4, ReplicationFactors(3)) == ReplicationFactors(3, {1: 4})
     assert factors_after_change(1, 2, ReplicationFactors(3, {1: 2})) == ReplicationFactors(
         3, {1: 2}
     )

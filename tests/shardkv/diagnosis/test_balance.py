@@ -100,7 +100,7 @@ NEW = node("n4", is_new=True)
 
 
 def growing(*parts: NodeView | GroupView, shards: int = 64, seconds: float = 20.0) -> ClusterView:
-    growth = GrowthView(3, 7, shards, frozenset({1}), frozenset({1}))
+    growth = GrowthView(3, shards, frozenset({1}), frozenset({1}))
     return replace(cluster(*parts), growth=growth, stable_seconds=seconds, owners=(1,) * shards)
 
 

@@ -78,7 +78,7 @@ class Zones:
         held = frozenset(range(1, len(groups) + 1))
         return replace(
             cluster(*nodes, *groups),
-            growth=GrowthView(3, 1, 64, held, held),
+            growth=GrowthView(3, 64, held, held),
             colocated_seconds=100.0,
         )
 
@@ -119,7 +119,7 @@ def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
         held = frozenset({1})
         return replace(
             cluster(*nodes, group(1, **more)),
-            growth=GrowthView(3, 1, 64, held, held),
+            growth=GrowthView(3, 64, held, held),
             colocated_seconds=100.0,
         )
 
@@ -156,7 +156,7 @@ def test_move_reason_names_the_shared_failure_domain() -> None:
             for at, where in enumerate(places, start=1)
         ]
         held = frozenset({1})
-        view = replace(cluster(*nodes, group(1)), growth=GrowthView(3, 1, 64, held, held))
+        view = replace(cluster(*nodes, group(1)), growth=GrowthView(3, 64, held, held))
         step = plan(replace(view, colocated_seconds=100.0), POLICY).step
         assert isinstance(step, MoveReplica)
         return step.reason
@@ -222,7 +222,7 @@ def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple
 def test_only_node_in_a_zone_gets_no_replicas_once_its_disk_fills() -> None:
     near = ["a2", "a3", "b2"]
     model = InstantCluster("a1 b1 c1 a2 a3 b2")
-    model.groups[2], model.filled = list(near), dict.fromkeys(model.names, 0.6)
+    model.groups[2], model.filled = list(near), {"c1": 0.6}
 
     assert model.settle()[0] == (
         "group 2 stops if a is lost: a2 and a3 share that failure domain, but the replicas could "

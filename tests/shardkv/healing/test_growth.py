@@ -30,8 +30,9 @@ CORDONED = NodeState.CORDONED
 def growing(
     *parts: Any, shards: int = 64, joined: Any = (1,), seconds: float = 20.0
 ) -> ClusterView:
-    growth = GrowthView(3, 7, shards, frozenset(joined), frozenset(joined))
-    return replace(cluster(*parts), growth=growth, stable_seconds=seconds)
+    growth = GrowthView(3, shards, frozenset(joined), frozenset(joined))
+    owners = tuple(joined[at % len(joined)] for at in range(shards))
+    return replace(cluster(*parts), growth=growth, stable_seconds=seconds, owners=owners)
 
 
 def with_nodes(count: int, shards: int = 64) -> InstantCluster:
@@ -61,7 +62,7 @@ CASES = {
     "a membership is changing": (growing(*OLD, *NEW, group(1, settled=False)), []),
     "only some nodes have a location": (growing(*OLD, node("n4", place=("a",)), group(1)), []),
     "an interrupted group is completed": (
-        growing(*OLD, SECOND[0], *NEW[1:], group(1), group(2, "n4", "n4")),
+        growing(*OLD, SECOND[0], *NEW[1:], group(1), group(2, "n4", "n4", is_unjoined=True)),
         ["n4 n5 n6"],
     ),
     "every node has its share": (
@@ -76,11 +77,13 @@ def test_groups_are_created_for_new_nodes(case: str) -> None:
     view, groups = CASES[case]
     specs = tuple(GroupSpec(gid, tuple(nodes.split())) for gid, nodes in enumerate(groups, 2))
 
-    assert plan(view, POLICY).step == (CreateGroups(specs, 7) if specs else None)
+    step = plan(view, POLICY).step
+
+    assert (step and step.groups) == (specs or None)
 
 
 def test_a_step_is_announced_while_the_planner_waits() -> None:
-    view = replace(growing(*OLD, *NEW, group(1), seconds=12.0), owners=(1,) * 64)
+    view = growing(*OLD, *NEW, group(1), seconds=12.0)
     line = "in 8 s it will create group 2 on n4, n5, n6 to give every node its share of the shards"
 
     assert plan(view, POLICY).reasons == (line,)
@@ -186,7 +189,9 @@ def test_no_replica_moves_to_a_disk_that_is_full_and_fuller_than_most() -> None:
     model = InstantCluster("n1 n2 n3 n4 n5 n6", {gid: list(old) for gid in range(3)})
     model.filled["n6"] = 0.7
 
-    assert model.settle() == ("n6 holds no data: n6 is short of disk space, or avoided for now",)
+    assert model.settle()[0].startswith(
+        "n6 holds no data: the disk of n6 would be 70% full, and the limit is 60%"
+    )
 
     model.filled = dict.fromkeys(model.names, 0.7)
     assert settled(model).peak == 1

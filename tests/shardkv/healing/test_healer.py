@@ -43,6 +43,7 @@ from shardkv.protocol.admin import (
     NodeHealth,
     Utilization,
 )
+from shardkv.protocol.placement import BEAT_3
 
 ALIVE = Beat("", 1, 1, 1, 1, (), ())
 
@@ -64,6 +65,8 @@ class Nodes:
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if method == SILENT_NODES:
             return admin.encode(admin.Nothing())
+        if method == BEAT_3:
+            raise Refused("UNIMPLEMENTED", "no such method")
         assert method in (BEAT, BEAT_2)
         if method == BEAT_2 and to not in self.work and to not in self.answers:
             raise Refused("UNIMPLEMENTED", "no such method")

@@ -7,13 +7,14 @@ from typing import Any
 import pytest
 
 from shardctrler.replication_factor import ReplicationFactors
+from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.admin.bootstrap import Complete
 from shardkv.admin.replica_moves import next_health_wait
 from shardkv.diagnosis.readiness import STATE_AGE_MS_MAX, reasons_not_ready
 from shardkv.http.status import health_document
 from shardkv.protocol.admin import AGE_MS_MAX, SUPERSEDED, ReplicaStatus
 from tests.support.http import World, with_world
-from tests.support.node_reports import node, replica, seen
+from tests.support.node_reports import members, node, replica, seen
 
 
 def reasons(**what: object) -> list[str]:
@@ -90,4 +91,43 @@ def test_node_that_sees_no_leader_in_any_group_is_not_ready() -> None:
     alone = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader=""))
     status = alone._replace(config_number=1)
 
-    assert len(reasons_not_ready(status, (), {1, 2})) == 2
+    assert len(reasons_not_ready(status, None, {1, 2})) == 2
+
+
+def view_with(**groups: str) -> View:
+    records = {
+        int(name[1:]): GroupRecord(b"u" * 16, 1, tuple(GroupMember(n, "") for n in nodes.split()))
+        for name, nodes in groups.items()
+    }
+    return View(first_config(1), Directory(1, records))
+
+
+@pytest.mark.parametrize(
+    ("groups", "is_ready"),
+    [
+        pytest.param({}, True, id="its group has never joined"),
+        pytest.param({"g2": "n2 n3 n4"}, True, id="it is being moved here"),
+        pytest.param({"g2": "n1 n2 n3"}, False, id="it replaces one that this node lost"),
+    ],
+)
+def test_a_new_replica_counts_only_if_its_group_relies_on_the_node(groups, is_ready) -> None:
+    status = node("n1", replica(1, leader="n2"), replica(4, gid=2))._replace(config_number=1)
+
+    assert (not reasons_not_ready(status, view_with(g1="n1", **groups), {1})) is is_ready
+
+
+@pytest.mark.parametrize(
+    ("voters", "synced", "is_ready"),
+    [("", {1}, True), ("1:n2", {1}, True), ("1:n1 2:n2", {1}, False), ("", (), False)],
+)
+def test_a_new_controller_replica_counts_only_on_a_voter_or_an_empty_node(voters, synced, is_ready):
+    learner = replica(4, gid=0, voters=members(voters))
+    status = node("n1", learner, replica(1, leader="n2"))._replace(config_number=1)
+
+    assert (not reasons_not_ready(status, view_with(g1="n1"), synced)) is is_ready
+
+
+def test_a_node_without_an_assigned_replica_is_not_ready() -> None:
+    (reason,) = reasons_not_ready(node("n1")._replace(config_number=1), view_with(g1="n1 n2"))
+
+    assert "group 1 is lost" in reason

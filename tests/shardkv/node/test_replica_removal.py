@@ -4,10 +4,13 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from labrpc.sim.loop import run
 from raft.host.host import Host
 from raft.types import GroupId
-from shardctrler.types import NodeAddresses
+from shardctrler.growth import DISCARDED
+from shardctrler.types import RETIRED, Directory, GroupRecord, NodeAddresses
 from shardkv.node.replica_removal import LEADERLESS_SECONDS, RPC_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
 from shardkv.protocol.admin import MembershipQuery, MembershipStatus
@@ -42,14 +45,16 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
     async def story(exchanged: bool) -> list[GroupId]:
         host = SimpleNamespace(node="n1", replicas={G1: replica(2)})
         nodes = {"n2": NodeAddresses("n2:1", "n2:2")}
-        feed = SimpleNamespace(view=SimpleNamespace(directory=SimpleNamespace(nodes=nodes)))
+        feed = SimpleNamespace(view=SimpleNamespace(directory=Directory(1, {}, nodes)))
         others, retired = Others(), list[GroupId]()
 
         async def retire(gid: GroupId) -> None:
             retired.append(gid)
             del host.replicas[gid]
 
-        departing = ReplicaRemoval(cast(Host, host), cast(Any, feed), cast(Any, others), retire)
+        departing = ReplicaRemoval(
+            cast(Host, host), cast(Any, feed), cast(Any, others), retire, lambda _: True
+        )
         departing.start()
         while not others.queried:  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
@@ -62,3 +67,30 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
 
     assert run(story(exchanged=False)) == [G1]
     assert run(story(exchanged=True)) == []
+
+
+@pytest.mark.parametrize(
+    ("record", "is_unused", "is_deleted"),
+    [
+        pytest.param(DISCARDED, True, True, id="discarded"),
+        pytest.param(DISCARDED, False, False, id="it has held a shard"),
+        pytest.param(GroupRecord(RETIRED, 7, ()), True, False, id="abandoned"),
+        pytest.param(None, True, False, id="not joined yet"),
+    ],
+)
+def test_only_an_unused_replica_of_a_discarded_group_is_deleted(record, is_unused, is_deleted):
+    async def story() -> bool:
+        host = SimpleNamespace(node="n1", replicas={G1: replica(1)})
+        directory = Directory(1, {} if record is None else {G1: record})
+        feed = SimpleNamespace(view=SimpleNamespace(directory=directory))
+
+        async def retire(gid: GroupId) -> None:
+            del host.replicas[gid]
+
+        removal = ReplicaRemoval(host, feed, Others(), retire, lambda _: is_unused)
+        removal.start()
+        await asyncio.sleep(LEADERLESS_SECONDS * 3)
+        await removal.close()
+        return not host.replicas
+
+    assert run(story()) is is_deleted

@@ -1,0 +1,67 @@
+"""The planner's rule for nodes whose disks stay full: their replicas move to nodes with space.
+
+A group rejects writes unless a quorum of its voters has free space, and a migration to the group
+pauses. A node gives up one replica at a time, and then has a while to reclaim the space. A replica
+moves only where it fits with headroom (`preconditions.py`), so a move cannot fill its target.
+"""
+
+from shardctrler.types import CONTROLLER
+from shardkv.healing.cluster_view import GroupView
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.preconditions import first_allowed, space_needed
+from shardkv.healing.step_types import MoveReplica
+from shardkv.protocol.admin import MemberStatus
+from shardkv.util.text import byte_size, group_name, with_verb
+
+
+def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica | None:
+    """Return a step that moves a replica of the group off a full disk."""
+    full = [member for member in group.voters if not context.has_disk_space(member.node)]
+    if not full or group.gid == CONTROLLER or group.changing or group.is_unjoined:
+        return None
+    # Moving the leader would take a leadership transfer first, so it goes last.
+    source = min(full, key=lambda member: member.node == group.leader)
+
+    def propose(excluded: frozenset[str]) -> MoveReplica | None:
+        reason = f"the disk of {source.node} is full"
+        for to in filter(context.is_active, context.targets(group, source.node, (), excluded)):
+            return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
+        return None
+
+    step, objections = first_allowed(context, propose)
+    if step is None:
+        cause = f" ({objections[0].reason})" if objections else ""
+        context.reasons.append(_advice(context, group, full, cause))
+    elif context.view.growth is None:
+        context.reasons.append(
+            f"{group_name(group.gid)}: {step.reason}; run `shardkv ctl replace "
+            f"{group.gid}:{step.source} {step.to}`"
+        )
+    elif not _is_giving_up_replica(context, source.node) and not context.is_at_repair_limit(
+        group_name(group.gid)
+    ):
+        waited = context.nodes[source.node].full_seconds
+        return context.after_delay(step, context.policy.stable_seconds - waited)
+    return None
+
+
+def _is_giving_up_replica(context: PlanningContext, node: str) -> bool:
+    return any(
+        member.node == node and member.replica in group.leaving
+        for group in context.view.groups
+        for member in group.voters
+    )
+
+
+def _advice(
+    context: PlanningContext, group: GroupView, full: list[MemberStatus], cause: str
+) -> str:
+    """Say how many nodes would give the group a quorum with free space, or relieve one node."""
+    missing = max(1, len(full) - (len(group.voters) - 1) // 2)
+    nodes = "a node" if missing == 1 else f"{missing} nodes"
+    size = byte_size(space_needed(context.group_bytes[group.gid]))
+    return (
+        f"{group_name(group.gid)}: {with_verb([member.node for member in full], 'is', 'are')} "
+        f"short of disk space, and no other node can take a replica{cause}; free disk space, "
+        f"enlarge the disks, or add {nodes} with more than {size} of usable space"
+    )

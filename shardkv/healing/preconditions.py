@@ -1,0 +1,299 @@
+"""The preconditions of every automatic step that places data. This module performs no I/O.
+
+The planner's rules only propose steps. Each proposal is reduced to its `_Effect`, so that repairs,
+drains, growth and moves by load or size all pass the same checks:
+
+1. *No shard loses fault tolerance*, by nodes or by failure domains (`fault_tolerance.py`). A voter
+   that is down, or that an operator is draining, provides none.
+2. *The data fits.* Each volume that receives data keeps its reserve, after the transfers in flight
+   and with headroom for the WAL and for compaction. An optional step must also leave the volume
+   below `FULL_DISK`, or about as full as the others.
+3. *The nodes can reach each other.* The healer tests the `required_links` immediately before it
+   executes a step (`peer_links.py`). A link that has failed rejects every step that needs it, until
+   it passes again.
+4. *A new group has a lasting reason* (`group_count.py`), because it is never removed.
+
+Nodes of versions up to 0.5.0 can prove neither 2 nor 3. Optional steps wait until those nodes are
+upgraded, and the other steps skip what cannot be checked.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from statistics import median
+from typing import Final, Generic, NamedTuple
+
+from shardkv.admin.replica_placement import added_closeness
+from shardkv.healing.cluster_view import GroupView, Link
+from shardkv.healing.context import PlanningContext, Step
+from shardkv.healing.fault_tolerance import FaultTolerance, fault_tolerance
+from shardkv.healing.group_count import groups_justified
+from shardkv.healing.step_types import (
+    AddVoters,
+    CreateGroups,
+    HealingStep,
+    MoveReplica,
+    MoveShards,
+    ReplaceReplica,
+)
+from shardkv.limits import MIB
+from shardkv.protocol.placement import Volume
+from shardkv.util.text import byte_size, group_name
+
+FULL_DISK: Final = 0.6
+"""The disk usage from which a node receives no data by choice, unless the others are as full."""
+DISK_USAGE_MARGIN: Final = 0.05
+"""How much fuller than the median node's disk a target may become."""
+COMPACTION_FACTOR: Final = 1.25
+"""The space that LevelDB needs for each byte while it compacts the new tables."""
+WAL_BYTES_MIN: Final = 32 * MIB
+WAL_BYTES_MAX: Final = 160 * MIB
+"""Imported rows pass through the Raft log, which holds about this much before it is truncated."""
+
+
+class Objection(NamedTuple):
+    """A violated precondition."""
+
+    node: str  # the node to leave out of the next proposal; "" if that would not help
+    reason: str  # what is wrong, and what an operator can do about it
+
+
+class Proposal(NamedTuple, Generic[Step]):
+    """The result of `first_allowed`."""
+
+    step: Step | None
+    objections: tuple[Objection, ...]  # against the proposals that were rejected
+
+
+def first_allowed(
+    context: PlanningContext, propose: Callable[[frozenset[str]], Step | None]
+) -> Proposal[Step]:
+    """Ask a rule for steps until one has no objection, or it has no other.
+
+    Args:
+        propose: Returns the rule's best step that places no data on the given nodes.
+    """
+    excluded: frozenset[str] = frozenset()
+    seen: list[Objection] = []
+    while (step := propose(excluded)) is not None:
+        if not (found := objections(context, step)):
+            return Proposal(step, tuple(seen))
+        seen += found
+        blamed = {objection.node for objection in found if objection.node}
+        if blamed <= excluded:
+            break
+        excluded |= blamed
+    return Proposal(None, tuple(seen))
+
+
+def objections(context: PlanningContext, step: HealingStep) -> list[Objection]:
+    """Return the preconditions that a step violates. It may be executed only if there are none."""
+    if (effect := _effect_of(context, step)) is None:
+        return []
+    return [
+        *_check_versions(context, effect),
+        *_check_fault_tolerance(effect),
+        *_check_space(context, effect),
+        *_check_links(context, effect),
+        *_check_group_count(context, step),
+    ]
+
+
+def required_links(context: PlanningContext, step: HealingStep) -> frozenset[Link]:
+    """Return the links that must pass a test before the step is executed."""
+    effect = _effect_of(context, step)
+    links = () if effect is None else effect.links
+    return frozenset([link for link in links if not any(map(context.is_outdated, link))])
+
+
+def tolerance_of(context: PlanningContext, nodes: Sequence[str], voters: int) -> FaultTolerance:
+    """Return the fault tolerance of a group of `voters` whose live voters are on `nodes`."""
+    return fault_tolerance(tuple(sorted([context.place(n) or (n,) for n in nodes])), voters)
+
+
+def space_needed(data_bytes: float) -> int:
+    """Return the free space, beyond its reserve, that a volume needs to receive this much data."""
+    return int(COMPACTION_FACTOR * data_bytes + min(WAL_BYTES_MIN + data_bytes, WAL_BYTES_MAX))
+
+
+# The effect of a step
+
+
+class _Change(NamedTuple):
+    """The fault tolerance of some shards before and after a step."""
+
+    subject: str
+    before: FaultTolerance
+    after: FaultTolerance
+    blamed: str = ""
+
+
+class _Effect(NamedTuple):
+    changes: Sequence[_Change]
+    received: Mapping[str, int]  # the bytes that each node receives before it deletes any
+    gained: Mapping[str, int]  # the bytes that each node has in the end, minus those it has now
+    targets: frozenset[str]  # the nodes that end up with more shards or more bytes
+    links: frozenset[Link]
+    is_optional: bool
+
+
+def _effect_of(context: PlanningContext, step: HealingStep) -> _Effect | None:
+    """Return the effect of a step, or None if it places no data."""
+    match step:
+        case ReplaceReplica(gid, _, _, replica, to):
+            return _replica_effect(context, context.groups[gid], (to,), replica, is_optional=False)
+        case AddVoters(gid, _, nodes, _):
+            return _replica_effect(context, context.groups[gid], nodes, None, is_optional=False)
+        case MoveReplica(gid, _, source, replica, to, _):
+            may_stay = context.has_disk_space(source) and not context.state(source).must_be_empty
+            return _replica_effect(
+                context, context.groups[gid], (to,), replica, is_optional=may_stay
+            )
+        case CreateGroups():
+            return _shard_effect(context, dict(step.groups), step.moves, step.later_moves)
+        case MoveShards():
+            return _shard_effect(context, {}, step.moves, ())
+        case _:
+            return None
+
+
+def _replica_effect(
+    context: PlanningContext,
+    group: GroupView,
+    arriving: Sequence[str],
+    leaving: int | None,
+    *,
+    is_optional: bool,
+) -> _Effect:
+    live = [
+        member
+        for member in group.voters
+        if context.is_running(member.node)
+        and member.replica not in group.wiped
+        and not context.state(member.node).must_be_empty
+    ]
+    staying = [member.node for member in live if member.replica != leaving]
+    after = [*staying, *arriving]
+    places = [context.place(node) for node in after]
+    change = _Change(
+        group_name(group.gid),
+        tolerance_of(context, [member.node for member in live], len(group.voters)),
+        tolerance_of(context, after, len(group.voters) + len(arriving) - (leaving is not None)),
+        max(reversed(arriving), key=lambda node: added_closeness(context.place(node), places)),
+    )
+    size = context.group_bytes[group.gid]
+    received = dict.fromkeys(arriving, size)
+    freed = {member.node: -size for member in live if member.replica == leaving}
+    # A voter that even its leader cannot reach must not keep the group from being repaired.
+    peers = {group.leader, *arriving, *[node for node in staying if node in group.in_contact]}
+    links = _links_between(arriving, tuple(peers))
+    return _Effect([change], received, received | freed, frozenset(arriving), links, is_optional)
+
+
+def _shard_effect(
+    context: PlanningContext,
+    new_groups: Mapping[int, Sequence[str]],
+    moves: Sequence[tuple[int, int]],
+    later_moves: Sequence[tuple[int, int]],
+) -> _Effect:
+    def nodes_of(gid: int) -> Sequence[str]:
+        return new_groups.get(gid) or [member.node for member in context.groups[gid].voters]
+
+    def tolerance(gid: int) -> FaultTolerance:
+        return tolerance_of(context, nodes_of(gid), len(nodes_of(gid)))
+
+    received, gained, shards = Counter[str](), Counter[str](), Counter[str]()
+    routes: dict[tuple[int, int], list[int]] = {}
+    for at, (shard, to) in enumerate([*moves, *later_moves]):
+        routes.setdefault((context.view.owners[shard], to), []).append(shard)
+        for node in nodes_of(to) if at < len(moves) else ():
+            received[node] += context.shard_bytes(shard)
+    changes, links = [], set[Link]()
+    for (source, to), moved in routes.items():
+        size = sum(map(context.shard_bytes, moved))
+        for gid, sign in ((source, -1), (to, 1)):
+            for node in nodes_of(gid):
+                gained[node] += sign * size
+                shards[node] += sign * len(moved)
+        changes.append(_Change(f"shard {moved[0]}", tolerance(source), tolerance(to)))
+        links |= _links_between(nodes_of(to), [*nodes_of(to), *nodes_of(source)])
+    targets = frozenset([node for node in shards if shards[node] > 0 or gained[node] > 0])
+    return _Effect(changes, received, gained, targets, frozenset(links), is_optional=True)
+
+
+def _links_between(nodes: Sequence[str], others: Sequence[str]) -> frozenset[Link]:
+    pairs = [(node, other) for node in nodes for other in others if node != other]
+    return frozenset([*pairs, *[(other, node) for node, other in pairs]])
+
+
+# The checks
+
+
+def _check_versions(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+    involved = {node for link in effect.links for node in link}
+    for node in sorted(filter(context.is_outdated, involved)) if effect.is_optional else ():
+        yield Objection(node, f"{node} runs an older version; finish the upgrade")
+
+
+def _check_fault_tolerance(effect: _Effect) -> Iterator[Objection]:
+    for subject, before, after, blamed in effect.changes:
+        if not after.covers_nodes(before):
+            yield Objection(blamed, f"{subject} would have fewer replicas")
+        elif not after.covers(before):
+            yield Objection(
+                blamed,
+                f"{subject} would be more exposed to the loss of a failure domain; add a node in "
+                "another domain",
+            )
+
+
+def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+    """Check each volume, since several nodes may share one."""
+    volumes = {n.node: n.volume for n in context.view.nodes if n.running and n.volume is not None}
+
+    def total_on_volume(node: str, amounts: Mapping[str, int]) -> int:
+        id = volumes[node].id
+        shared = [n for n in amounts if n == node or (id and n in volumes and volumes[n].id == id)]
+        return sum(amounts[other] for other in shared)
+
+    for node in sorted(volumes.keys() & {*effect.received, *effect.targets}):
+        volume, in_flight = volumes[node], total_on_volume(node, context.bytes_in_flight)
+        gained = in_flight + total_on_volume(node, effect.gained)
+        needed = space_needed(max(in_flight + total_on_volume(node, effect.received), gained))
+        usable = max(0, volume.free_bytes - volume.reserved_bytes)
+        advice = f"free disk space on {node} or enlarge its disk"
+        if needed > usable:
+            sizes = f"{byte_size(needed)} of disk space and has {byte_size(usable)}"
+            yield Objection(node, f"{node} needs {sizes} above its reserve; {advice}")
+        elif effect.is_optional and node in effect.targets:
+            others = [_usage(volumes[other]) for other in volumes if context.held[other]]
+            limit = max(FULL_DISK, median(others or [0.0]) + DISK_USAGE_MARGIN)
+            if (usage := _usage(volume, gained)) >= limit:
+                shares = f"{usage:.0%} full, and the limit is {limit:.0%}"
+                yield Objection(node, f"the disk of {node} would be {shares}; {advice}")
+
+
+def _usage(volume: Volume, more_bytes: int = 0) -> float:
+    return 1 - (volume.free_bytes - more_bytes) / max(1, volume.total_bytes)
+
+
+def _check_links(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+    broken = context.view.broken_links
+    failures = Counter(node for link in broken for node in link)
+    for source, target in sorted(effect.links & broken):
+        # Prefer a node that the step can do without, and then the one with more broken links.
+        blamed = max(
+            (target, source), key=lambda n: (n in effect.targets, failures[n], -context.held[n])
+        )
+        yield Objection(
+            blamed,
+            f"{source} cannot reach {target}; check the peer address and the client address of "
+            f"{target}, and any firewall between the two",
+        )
+
+
+def _check_group_count(context: PlanningContext, step: HealingStep) -> Iterator[Objection]:
+    growth = context.view.growth
+    if isinstance(step, CreateGroups) and (
+        growth is None or len(step.groups) > groups_justified(context, growth, step.nodes)
+    ):
+        yield Objection("", "fewer groups are enough once every node can take replicas")

@@ -1,0 +1,58 @@
+"""Tests for when a group that never joined is discarded."""
+
+from dataclasses import replace
+
+import pytest
+
+from shardkv.healing.cluster_view import GroupView, GrowthView, HealPolicy
+from shardkv.healing.planner import plan
+from shardkv.healing.step_types import DiscardGroups
+from tests.support.planner_views import cluster, group, member, node
+
+HEALTHY = group(2)
+STUCK = group(2, "n1", "n1", learners=(member(2, "n2"),), promote=(2,))
+LEADERLESS = GroupView(2)
+
+
+def planned(unjoined, seconds, *, grows=True, owners=(1,), **facts):
+    nodes = [node(name, 0.0, (1, 1), (2, 2), unused=(2,)) for name in ("n1", "n2", "n3")]
+    nodes[1] = nodes[1]._replace(**facts)
+    view = cluster(*nodes, group(1), unjoined._replace(is_unjoined=True, unjoined_seconds=seconds))
+    growth = GrowthView(3, 1, frozenset({1}), frozenset({1})) if grows else None
+    return plan(replace(view, growth=growth, owners=owners, config_number=7), HealPolicy())
+
+
+@pytest.mark.parametrize(
+    ("unjoined", "grows", "seconds", "reason"),
+    [
+        (STUCK, True, 30, "n2 is not taking part"),
+        (LEADERLESS, True, 30, "it has no leader"),
+        (STUCK, False, 600, "n2 is not taking part"),
+        (HEALTHY, True, 600, "it is not needed"),
+    ],
+)
+def test_a_group_is_discarded_once_its_creator_has_had_time(unjoined, grows, seconds, reason):
+    assert planned(unjoined, seconds - 1, grows=grows).step is None
+    assert planned(unjoined, seconds, grows=grows).step == DiscardGroups((2,), 7, reason)
+
+
+def test_a_healthy_group_stays_if_the_operator_scales_manually():
+    assert planned(HEALTHY, 1e6, grows=False) == (
+        None,
+        ("group 2 was created but has no shards yet; run `shardkv ctl join 2=n1,n2,n3`",),
+    )
+
+
+def test_a_group_stays_if_a_replica_has_held_a_shard():
+    assert planned(STUCK, 1e6, unused=()).step is None
+
+
+def test_a_group_stays_until_its_nodes_are_upgraded():
+    step, reasons = planned(STUCK, 1e6, unused=(), volume=None)
+
+    assert step is None
+    assert reasons[-1].endswith("n2 runs an older version; finish the upgrade")
+
+
+def test_no_group_is_discarded_while_the_cluster_is_bootstrapped():
+    assert planned(STUCK, 1e6, owners=(0,), grows=False).step is None
