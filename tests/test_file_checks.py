@@ -50,7 +50,6 @@ EXCEPTIONS: Final = {
         "shardkv/cli/demo.py": ["directory.rglob", "path.is_file", "root.rglob"],
         "shardkv/datadir/disk_space.py": ["os.walk"],
         "shardkv/datadir/reopen_reserve.py": ["self._directory.glob"],
-        "shardkv/process/up.py": ["os.path.isdir"],
     },
     "The last source of endpoints: it must skip `lost+found`, and finding nothing is an error": {
         "shardkv/client_environment.py": ["Path().glob"],

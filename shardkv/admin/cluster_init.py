@@ -9,7 +9,7 @@ import fcntl
 import secrets
 import shlex
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Final
@@ -23,7 +23,7 @@ from shardkv import limits
 from shardkv.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
 from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
-from shardkv.datadir.membership import known_membership
+from shardkv.datadir.membership import holds_node, known_membership
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
@@ -254,6 +254,29 @@ def with_actual_addresses(found: ClusterFile) -> ClusterFile:
     """Return the cluster with the addresses that are currently in its nodes' settings files."""
     nodes = {name: _as_configured(place) for name, place in found.nodes.items()}
     return replace(found, nodes=nodes)
+
+
+def local_joined_nodes(data: Path, cluster: str, joined: Mapping[str, str]) -> dict[str, NodeEntry]:
+    """Return an entry for each node that joined later and whose directory is `data/NAME`.
+
+    A directory with another name may be an outdated copy, from which a node must never start.
+
+    Args:
+        joined: The last known client address of each node that joined later.
+    """
+    return {
+        name: _as_configured(
+            NodeEntry(
+                client=client,
+                peer="",
+                http="",
+                data=str(data / name),
+                log=str(data / name / node_directory.LOG_FILE),
+            )
+        )
+        for name, client in joined.items()
+        if holds_node(data / name, name, cluster)
+    }
 
 
 def _as_configured(place: NodeEntry) -> NodeEntry:

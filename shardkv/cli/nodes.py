@@ -345,8 +345,9 @@ def up(
     find the cluster without it.
 
     A node that exits is not restarted; the command to restart it is printed instead. A node that
-    you already started manually is part of the cluster but is not stopped with the others. Nodes
-    that joined later are not started, and neither are nodes that `ctl forget` has removed.
+    you already started manually is part of the cluster but is not stopped with the others. A node
+    that joined later is started if its directory is in the data directory and has the node's name.
+    Nodes that `ctl forget` has removed are not started.
     """
     given = {name: text for name, text in flags.items() if text is not None}
     if shards is not None:

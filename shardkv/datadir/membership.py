@@ -16,29 +16,42 @@ class KnownMembership(NamedTuple):
     """How the registered nodes appear to differ from those in `cluster.yaml`."""
 
     forgotten: tuple[str, ...]
-    """Nodes in the file that are missing from some node's list."""
-    joined: tuple[str, ...]
-    """Nodes that are in some node's list but not in the file."""
+    """Nodes that are missing from some node's list, whether they are in the file or joined."""
+    joined: dict[str, str]
+    """The client address of each node that is in some node's list but not in the file."""
 
 
 def known_membership(data: Path, file: ClusterFile) -> KnownMembership:
     """Compare the cluster file with the lists that the nodes under `data` have saved."""
     if not location_check.is_present(data / cluster_file.BOOTSTRAPPED):
-        return KnownMembership((), ())  # The nodes may not have registered yet.
-    saved = (_registered(directory, file.cluster) for directory in sorted(data.iterdir()))
-    lists = [names for names in saved if names]
-    return KnownMembership(
-        forgotten=tuple(name for name in file.nodes if any(name not in one for one in lists)),
-        joined=tuple(sorted({name for one in lists for name in one} - file.nodes.keys())),
-    )
+        return KnownMembership((), {})  # The nodes may not have registered yet.
+    saved = {path.name: _registered(path, file.cluster) for path in sorted(data.iterdir())}
+    lists = {owner: nodes for owner, nodes in saved.items() if nodes}
+    forgotten = [name for name in file.nodes if any(name not in one for one in lists.values())]
+    # The list of a forgotten node lacks every node that joined after it stopped.
+    current = [one for owner, one in lists.items() if owner not in forgotten] or [*lists.values()]
+    joined = {name: at for one in current for name, at in one.items() if name not in file.nodes}
+    forgotten += [name for name in joined if any(name not in one for one in current)]
+    return KnownMembership(tuple(forgotten), dict(sorted(joined.items())))
 
 
-def _registered(directory: Path, cluster: str) -> list[str]:
-    """Return the names that a node of this cluster has saved, or none for any other path."""
+def holds_node(directory: Path, name: str, cluster: str) -> bool:
+    """Return whether `directory` provably belongs to this node of this cluster."""
+    try:
+        if not node_directory.exists(directory):
+            return False
+        owner = node_directory.identity(directory)
+    except (OSError, DataUnusable):
+        return False  # The node reports the error when it is started manually.
+    return (owner.node, owner.cluster.hex()) == (name, cluster)
+
+
+def _registered(directory: Path, cluster: str) -> dict[str, str]:
+    """Return the client addresses that a node of this cluster has saved, or {} for other paths."""
     try:
         lines = (directory / node_directory.NODES_FILE).read_text(encoding="utf-8").splitlines()
         if node_directory.identity(directory).cluster.hex() != cluster:
-            return []
+            return {}
     except (OSError, UnicodeDecodeError, DataUnusable):
-        return []  # The list is only a cache, and a damaged node reports its own errors.
-    return [words[0] for line in lines if (words := line.split())]
+        return {}  # The list is only a cache, and a damaged node reports its own errors.
+    return {words[0]: "".join(words[1:2]) for line in lines if (words := line.split())}

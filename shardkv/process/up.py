@@ -9,7 +9,8 @@ running it again after a crash finishes the job:
 2. Start a process for each node that is not already running. A node started manually with `shardkv
    node` is not managed, and is restarted only if it exits before the cluster is ready. A node
    that appears to have been forgotten would register again, so it is started only if the controller
-   turns out to list it.
+   turns out to list it. A node that joined later is started too if its directory is `DIR/NAME`,
+   but its failure does not stop the others.
 3. Bootstrap the controller and the groups, and add their members (`admin/bootstrap.py`).
 4. Enable authentication if `admin_password_file` is set, join the initial groups in one
    configuration, and record that in the file `founded`. From then on, the controller's
@@ -34,6 +35,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -56,6 +58,7 @@ from shardkv.admin.cluster_init import (
     check_directory_empty,
     check_owner,
     group_specs,
+    local_joined_nodes,
     prepare_cluster,
 )
 from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
@@ -96,9 +99,7 @@ class NodeProcess(ABC):
 
     def __init__(self, name: str, entry: NodeEntry, shared: Path | None) -> None:
         self.name, self.entry = name, entry
-        self.command = ["shardkv", "node", "--data", entry.data]
-        if shared is not None:
-            self.command += ["--config", str(shared)]
+        self.command = _node_command(entry.data, shared)
         self.exit_reported = False
 
     @abstractmethod
@@ -108,6 +109,11 @@ class NodeProcess(ABC):
     def exit_report(self) -> str:
         """Describe how the process exited and how to restart it."""
         return f"{self.name} {self.exit_reason()}; restart it with: {shlex.join(self.command)}"
+
+
+def _node_command(data: str, shared: Path | None) -> list[str]:
+    config = [] if shared is None else ["--config", str(shared)]
+    return ["shardkv", "node", "--data", data, *config]
 
 
 def _child_environment() -> dict[str, str]:
@@ -231,10 +237,16 @@ class Launcher:
     ) -> None:
         self._redis = redis
         self._gateway: GatewayProcess | None = None
-        self._file, self._shared = file, shared
+        self._shared = shared
         self._report, self._warn = report, warn
         self._data = Path(next(iter(file.nodes.values())).data).parent
         self._known = known_membership(self._data, file)
+        joined = local_joined_nodes(self._data, file.cluster, self._known.joined)
+        self._entries = file.nodes | joined  # the nodes that `up` may start
+        added = [
+            entry.client for name, entry in joined.items() if name not in self._known.forgotten
+        ]
+        self._file = replace(file, added_endpoints=(*file.added_endpoints, *added))
         self._child_lock = child_lock.acquire(self._data)
         self._lifeline_read, self._lifeline = os.pipe()
         self._processes: dict[str, NodeProcess] = {}
@@ -257,10 +269,11 @@ class Launcher:
             if self._redis and status == 0 and not self._stopping.is_set():
                 status = await self._start_gateway()
             if status == 0 and not self._stopping.is_set():
-                first = next(iter(self._processes.values())).entry
+                pages = [one.entry.http for one in self._processes.values() if one.entry.http]
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
                 # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
-                self._report(f"page {scheme}://{first.http}/")
+                if pages:
+                    self._report(f"page {scheme}://{pages[0]}/")
                 self._report("ready")
                 watch = loop.create_task(self._monitor_processes())
                 await self._stopping.wait()
@@ -280,7 +293,7 @@ class Launcher:
 
     def _start_members(self) -> None:
         """Start the nodes that are not running, except those that appear to be forgotten."""
-        for name, entry in self._file.nodes.items():
+        for name, entry in self._entries.items():
             if found := self._find_running(name, entry):
                 self._processes[name] = found
             elif name not in self._known.forgotten:
@@ -368,8 +381,9 @@ class Launcher:
 
     async def _bring_up_cluster(self, transport: GrpcTransport) -> None:
         deadline = asyncio.get_running_loop().time() + START_SECONDS
+        await self._announce_nodes(list(self._processes), transport, deadline)
+        await self._report_unmanaged(transport)
         operator = self._operator(transport)
-        await self._announce_nodes(list(self._processes.values()), operator, deadline)
         controller, *initial_groups = group_specs(self._file)
         marker = self._data / BOOTSTRAPPED_FILE
         self._wait_reason = "the controller"
@@ -380,8 +394,8 @@ class Launcher:
         )
         try:
             if resumed := await self._start_still_registered(client, deadline):
+                await self._announce_nodes(resumed, transport, deadline)
                 operator = self._operator(transport)
-                await self._announce_nodes(resumed, operator, deadline)
             self._wait_reason = (
                 "every group to have a leader and all its replicas" + self._unstarted_nodes_note()
             )
@@ -412,9 +426,32 @@ class Launcher:
             await client.close()
 
     def _operator(self, transport: GrpcTransport) -> Operator:
-        return Operator(
-            transport, {name: one.entry.client for name, one in self._processes.items()}
-        )
+        """Return an operator for the nodes that must serve before the cluster is ready.
+
+        A node that joined later is needed only as far as a quorum needs it.
+        """
+        names = [name for name in self._file.nodes if name in self._processes]
+        return Operator(transport, {name: self._entries[name].client for name in names})
+
+    async def _report_unmanaged(self, transport: GrpcTransport) -> None:
+        """Name the nodes that are down and that `up` cannot start, since a quorum may need them."""
+        elsewhere = {
+            name: client
+            for name, client in self._known.joined.items()
+            if name not in self._entries and name not in self._known.forgotten
+        }
+        for name, status in (await Operator(transport, elsewhere).observe()).items():
+            if status is None:
+                self._warn(
+                    f"{name} joined later and is not responding at {elsewhere[name]}. `up` cannot "
+                    f"start it, because its data is not in {self._data / name}; start it with: "
+                    f"{self._start_command(name)}"
+                )
+
+    def _start_command(self, name: str) -> str:
+        """Return the command that starts a node, with a placeholder for an unknown directory."""
+        entry = self._entries.get(name)
+        return shlex.join(_node_command("DIR" if entry is None else entry.data, self._shared))
 
     def _unstarted_nodes_note(self) -> str:
         """Return a remark on the nodes that a quorum may need but `up` has not started, or ""."""
@@ -425,31 +462,35 @@ class Launcher:
             return ""
         return f" (not started: {', '.join(names)}; start any that is a member with `shardkv node`)"
 
-    async def _start_still_registered(
-        self, client: ControllerClient, deadline: float
-    ) -> list[NodeProcess]:
+    async def _start_still_registered(self, client: ControllerClient, deadline: float) -> list[str]:
         """Start and return the nodes that only appeared to be forgotten, and report the others."""
-        held_back = [name for name in self._file.nodes if name not in self._processes]
+        held_back = [
+            name
+            for name in self._known.forgotten
+            if name in self._entries and name not in self._processes
+        ]
         if not held_back:
             return []
         self._wait_reason = "the controller" + self._unstarted_nodes_note()
         registered = (await client.newest(timeout=_remaining_timeout(deadline))).directory.nodes
         for name in held_back:
-            entry = self._file.nodes[name]
+            entry = self._entries[name]
             if name in map(str, registered):
                 if node_directory.exists(Path(entry.data)):  # Otherwise the node reports that.
                     check_owner(Path(entry.data), name, self._file.cluster)
                 process = self._find_running(name, entry) or self._spawn_node(name, entry)
                 self._processes[name] = process
+            elif name not in self._file.nodes:
+                self._warn(f"{name} was forgotten and is not started")
             else:
                 self._warn(
                     f"{name} was forgotten and is not started; remove it from `nodes:` in "
                     f"{self._data / cluster_file.NAME}"
                 )
-        return [self._processes[name] for name in held_back if name in self._processes]
+        return [name for name in held_back if name in self._processes]
 
     def _report_absent(self, view: View, seen: Statuses) -> None:
-        """Name each voter that joined later and is not running, since `ready` does not cover it."""
+        """Name each voter that `up` does not run and that is down; `ready` does not cover it."""
         absent: dict[str, list[str]] = {}
         for gid in (CONTROLLER, *view.config.groups):
             led = leader_of(gid, seen)
@@ -457,14 +498,10 @@ class Launcher:
                 if member.node not in self._processes and seen.get(member.node) is None:
                     absent.setdefault(member.node, []).append(str(gid))
         for name, gids in absent.items():
-            directory = self._data / name
-            is_here = os.path.isdir(directory)  # noqa: PTH112 - a hint must not fail `up`
-            words = ["shardkv", "node", "--data", str(directory) if is_here else "DIR"]
-            words += [] if self._shared is None else ["--config", str(self._shared)]
             self._warn(
                 f"{name} is not running, so its replica is missing from group"
-                f"{'s' * (len(gids) > 1)} {', '.join(gids)}. `up` does not start nodes that "
-                f"joined later; start it with: {shlex.join(words)}"
+                f"{'s' * (len(gids) > 1)} {', '.join(gids)}; start it with: "
+                f"{self._start_command(name)}"
             )
 
     async def _wait_for_user_table(self, deadline: float) -> None:
@@ -500,21 +537,23 @@ class Launcher:
         cluster_file.sync_directory(mark.parent)
 
     async def _announce_nodes(
-        self, nodes: Sequence[NodeProcess], operator: Operator, deadline: float
+        self, names: Sequence[str], transport: GrpcTransport, deadline: float
     ) -> None:
         """Print a line for each node, in order, as soon as the node responds."""
-        waiting = list(nodes)
+        waiting = list(names)
+        operator = Operator(transport, {name: self._entries[name].client for name in names})
         while waiting:
             seen = await operator.observe()
-            while waiting and (status := seen[waiting[0].name]) is not None:
+            waiting = [name for name in waiting if name in self._processes]  # Some may have failed.
+            while waiting and (status := seen[waiting[0]]) is not None:
                 if status.state == "stopping":
                     break  # `_wait_for_child_exit` restarts the node after it exits.
-                node = waiting.pop(0)
+                node = self._processes[waiting.pop(0)]
                 # Wire format: `shardkv demo` and the benchmarks split this line into words.
                 self._report(f"{node.name} client {node.entry.client} pid {status.pid}")
             if not waiting:
                 return
-            node = waiting[0]
+            node = self._processes[waiting[0]]
             if asyncio.get_running_loop().time() > deadline:
                 raise Unavailable(f"{node.name} is not responding; see {node.entry.log}")
             self._wait_reason = f"{node.name} to respond"
@@ -524,14 +563,19 @@ class Launcher:
         """Wait for a child process to exit and return it.
 
         An external process that exits is restarted as a child. It was probably already shutting
-        down, as nodes do after their `up` was killed.
+        down, as nodes do after their `up` was killed. A node that joined later and fails to start
+        is only reported, because a script or service manager may be starting it too.
         """
         while True:
-            for name, process in self._processes.items():
+            for name, process in list(self._processes.items()):
                 if not process.exit_reason():
                     continue
                 if isinstance(process, ChildProcess):
-                    return process
+                    if name in self._file.nodes or len(self._processes) == 1:
+                        return process
+                    self._report_exit(process)
+                    del self._processes[name]
+                    continue
                 self._processes[name] = self._spawn_node(name, process.entry)
                 if isinstance(process, ExternalProcess):
                     process.close()

@@ -355,7 +355,12 @@ class Cluster:
             match = NODE_LINE.fullmatch(line)
             assert match, f"an unexpected line: {line!r}"
             name, client, pid = match.groups()
-            place = listed["nodes"][name]
+            joined = self.data / name
+            place = listed["nodes"].get(name) or {
+                "peer": "",
+                "data": joined,
+                **YAML(typ="safe").load((joined / "node.yaml").read_text()),
+            }
             assert place["client"] == client
             self.nodes[name] = Node(name, client, place["peer"], Path(place["data"]), int(pid))
 
