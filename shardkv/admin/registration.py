@@ -14,7 +14,7 @@ async def wait_until_known(
     fetch_known: Callable[[], Awaitable[Collection[str]]],
     nodes: Sequence[str],
     *,
-    deadline: float,
+    seconds: float,
     progress: Callable[[str], None],
 ) -> None:
     """Poll `fetch_known` until it returns all of `nodes`.
@@ -23,12 +23,13 @@ async def wait_until_known(
     the next line cannot be told from a misspelled name, except by waiting.
 
     Args:
-        deadline: The deadline on the event loop's clock.
+        seconds: How long to wait.
 
     Raises:
-        UnknownNode: A node was still unknown at the deadline.
+        UnknownNode: A node was still unknown after that time.
     """
     reporter = ProgressReporter(progress)
+    deadline = asyncio.get_running_loop().time() + seconds
     while nodes:
         known = await fetch_known()
         missing = next((node for node in nodes if node not in known), None)
@@ -46,7 +47,7 @@ async def wait_until_registered(
     nodes: Sequence[str],
     *,
     timeout: float,
-    deadline: float,
+    seconds: float,
     progress: Callable[[str], None],
 ) -> None:
     """Wait until all of `nodes` are in the controller's directory; see `wait_until_known`.
@@ -58,4 +59,4 @@ async def wait_until_registered(
     async def registered() -> Collection[str]:
         return (await client.newest(timeout=timeout)).directory.client_addresses()
 
-    await wait_until_known(registered, nodes, deadline=deadline, progress=progress)
+    await wait_until_known(registered, nodes, seconds=seconds, progress=progress)

@@ -1,6 +1,5 @@
 """`shardkv ctl compact`: free the disk space of deleted data now."""
 
-import asyncio
 from functools import partial
 
 import click
@@ -42,10 +41,11 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
     async def work() -> list[NodeCompaction]:
         async with connect_cluster(request, "ctl") as conn:
             conn.require_operator()
-            deadline = asyncio.get_running_loop().time() + request.timeout
             progress = partial(print_progress, "compact")
             fetch = partial(_client_addresses, conn)
-            await wait_until_known(fetch, nodes, deadline=deadline, progress=progress)
+            await wait_until_known(
+                fetch, nodes, seconds=request.registration_seconds, progress=progress
+            )
             addresses = await fetch()
             outcomes = []
             async for one in compact_nodes(conn.transport, addresses, nodes, request.timeout):

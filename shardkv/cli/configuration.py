@@ -84,7 +84,7 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
         deadline = asyncio.get_running_loop().time() + request.timeout
         async with connect_controller(request, "ctl") as (client, conn):
             conn.require_operator()
-            await _wait_for_nodes(request, client, nodes, deadline)
+            await _wait_for_nodes(request, client, nodes)
             return await configuration.join_groups(
                 client,
                 conn.transport,
@@ -174,12 +174,14 @@ def query(request: Request, number: int | None) -> None:
     print_result(request, _as_json(config), _as_text(config))
 
 
-async def _wait_for_nodes(
-    request: Request, client: ControllerClient, nodes: Sequence[str], deadline: float
-) -> None:
+async def _wait_for_nodes(request: Request, client: ControllerClient, nodes: Sequence[str]) -> None:
     progress = partial(print_progress, "join")
     await wait_until_registered(
-        client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+        client,
+        nodes,
+        timeout=request.timeout,
+        seconds=request.registration_seconds,
+        progress=progress,
     )
 
 
@@ -187,9 +189,8 @@ def _preview(request: Request, change: Callable[[View], Change], nodes: Sequence
     """Print the effect of a change, or fail if the controller would reject it."""
 
     async def work() -> tuple[ShardConfig, ShardConfig]:
-        deadline = asyncio.get_running_loop().time() + request.timeout
         async with connect_controller(request, "ctl") as (client, _):
-            await _wait_for_nodes(request, client, nodes, deadline)
+            await _wait_for_nodes(request, client, nodes)
             view = await client.newest(timeout=request.timeout)
             return view.config, configuration.preview_config(view, change(view))
 

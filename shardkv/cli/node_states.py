@@ -100,7 +100,11 @@ def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
         async with connect_controller(connect_request, "ctl") as (client, conn):
             conn.require_operator()
             await wait_until_registered(
-                client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+                client,
+                nodes,
+                timeout=request.timeout,
+                seconds=request.registration_seconds,
+                progress=progress,
             )
             command = Drain(client, conn.transport, nodes, deadline=deadline, progress=progress)
             if dry_run:
@@ -139,12 +143,15 @@ def _set_states(
     dry_run: bool,
 ) -> None:
     async def work() -> Directory:
-        deadline = asyncio.get_running_loop().time() + request.timeout
         progress = partial(print_progress, verb)
         async with connect_controller(request, "ctl") as (client, conn):
             conn.require_operator()
             await wait_until_registered(
-                client, nodes, timeout=request.timeout, deadline=deadline, progress=progress
+                client,
+                nodes,
+                timeout=request.timeout,
+                seconds=request.registration_seconds,
+                progress=progress,
             )
             if dry_run:
                 return (await client.newest(timeout=request.timeout)).directory

@@ -434,9 +434,12 @@ async def _connect(
             )
         if view is not None:
             if starting := [n for n in awaited if n not in nodes and n not in view.directory.nodes]:
-                deadline = asyncio.get_running_loop().time() + request.timeout
                 await wait_until_registered(
-                    client, starting, timeout=request.timeout, deadline=deadline, progress=_report
+                    client,
+                    starting,
+                    timeout=request.timeout,
+                    seconds=request.registration_seconds,
+                    progress=_report,
                 )
                 view = await client.newest(timeout=request.timeout)
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}

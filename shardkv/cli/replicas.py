@@ -324,7 +324,11 @@ async def _relocation(
         if verb != "wait":
             conn.require_operator()
         await wait_until_registered(
-            client, arriving, timeout=connect_request.timeout, deadline=deadline, progress=progress
+            client,
+            arriving,
+            timeout=connect_request.timeout,
+            seconds=request.registration_seconds,
+            progress=progress,
         )
         yield await Relocation.create(
             client,

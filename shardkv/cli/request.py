@@ -111,6 +111,8 @@ def display_path(directory: str) -> str:
 
 TIMEOUT_SECONDS: Final = 10.0
 TIMEOUT_SECONDS_MAX: Final = 3600.0
+REGISTRATION_SECONDS: Final = 5.0
+"""How long a command waits by default for a node that it names and that has not registered."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -129,6 +131,11 @@ class Request:
     """Whether `--timeout` was explicit, which makes the command wait for nodes to start."""
     as_node: Path | None = None
     """Data directory of a node to authenticate as, overriding any login."""
+
+    @property
+    def registration_seconds(self) -> float:
+        """How long to wait for an unknown node, which may be starting or misspelled."""
+        return self.timeout if self.retries_connect else REGISTRATION_SECONDS
 
     def addresses(self) -> tuple[str, ...]:
         """Return the client addresses of the cluster's nodes.

@@ -21,8 +21,9 @@ COMMANDS = [
 @pytest.mark.release
 def test_commands_wait_for_a_node_that_starts_after_them(tmp_path):
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster, ExitStack() as stack:
-        for words in (["join", "3=n9"], ["drain", "n9"]):
-            misspelled = cluster.cli("ctl", *words, "--timeout", "2")
+        # The default timeout of `replace` and `drain` is longer than that of this test.
+        for words in (["join", "3=n9", "--timeout", "2"], ["drain", "n9"], ["replace", "n1", "n9"]):
+            misspelled = cluster.cli("ctl", *words)
             assert misspelled.status == 1 and "waiting: unknown node 'n9'" in misspelled.err
             assert misspelled.err.endswith("unknown node 'n9'; registered nodes: n1\n")
         data, endpoint, port = cluster.data / "n2", cluster.endpoints[0], cluster.base_port + 10

@@ -17,7 +17,7 @@ def wait(registers_at, lines):
         async def known():
             return ["n1", "n4"] if clock() - began >= registers_at else ["n1"]
 
-        await wait_until_known(known, ["n1", "n4"], deadline=began + 10, progress=lines.append)
+        await wait_until_known(known, ["n1", "n4"], seconds=10, progress=lines.append)
         return clock() - began
 
     return run(main())
