@@ -233,8 +233,7 @@ class Healer:
         nodes = {node for group in groups for node in group.nodes}
         clients = {str(n): found.client for n, found in directory.nodes.items() if n in nodes}
         if any(0 < len(group.nodes) < len(nodes) for group in groups):
-            owners = self._cluster_view.owners
-            measured = await measure_shards(self._transport, clients, owners, groups)
+            measured = await measure_shards(self._transport, clients, self._cluster_view, groups)
             self._samples.add(*measured, now)
 
     async def _execute(

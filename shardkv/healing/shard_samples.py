@@ -3,7 +3,7 @@
 Moving shards costs disk and network time, and helps only if the skew lasts. Three rules keep a
 changing load from causing endless moves:
 
-- A plan needs `SAMPLES` consecutive samples of the same assignment.
+- A plan for load needs `SAMPLES` consecutive samples of the same assignment.
 - A shard that has moved, also by an operator's command, is pinned for a while.
 - Each plan doubles the sampling interval, and a long time without a plan halves it again.
 """
@@ -12,21 +12,15 @@ import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.transport import Transport
+from shardctrler.types import NO_GROUP
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.diagnosis.ask_nodes import try_call
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.shard_placement import (
-    UNEVEN,
-    Measurements,
-    Weights,
-    node_totals,
-    peak_of,
-)
-from shardkv.protocol.admin import STORAGE, NodeStorage, Nothing
-from shardkv.protocol.usage import HOT, RATE_SCALE, SIZES, HotReply, HotRequest, SizesReply
+from shardkv.healing.cluster_view import ClusterView, HealPolicy
+from shardkv.healing.shard_placement import Measurements, Weights, node_totals
+from shardkv.protocol.usage import HOT, RATE_SCALE, HotReply, HotRequest
 
 SAMPLES: Final = 12
 BACKOFF_MAX: Final = 32
@@ -38,8 +32,6 @@ RATE_MIN: Final = 300.0
 BYTES_MIN: Final = 1024**3
 """The bytes on the fullest node below which the data is not worth balancing."""
 CALL_SECONDS: Final = 0.8
-
-Reply = TypeVar("Reply", HotReply, NodeStorage, SizesReply)
 
 
 class ShardSamples:
@@ -62,7 +54,7 @@ class ShardSamples:
         """Note the current assignment, and return the measurements that apply to it."""
         if owners != self._owners:
             pairs = enumerate(zip(self._owners, owners, strict=False))
-            self._moved_at |= {shard: now for shard, (old, new) in pairs if old != new}
+            self._moved_at |= {at: now for at, (old, new) in pairs if old not in (new, NO_GROUP)}
         if owners != self._owners or now - self._sampled_at > 3 * self._interval:
             self.add(None, None, -inf)
         self._owners = owners
@@ -94,47 +86,34 @@ class ShardSamples:
 
 
 async def measure_shards(
-    transport: Transport,
-    clients: Mapping[str, str],
-    owners: Sequence[int],
-    groups: Sequence[GroupSpec],
+    transport: Transport, clients: Mapping[str, str], view: ClusterView, groups: Sequence[GroupSpec]
 ) -> tuple[Weights | None, Weights | None]:
-    """Ask the groups' nodes for the load and the size of each shard. See `ShardSamples.add`.
+    """Return a sample of the load and one of the sizes. See `ShardSamples.add`.
 
     Args:
-        clients: The client address of each of those nodes.
+        clients: The client address of each node of `groups`, which is asked for its load.
     """
-
-    async def ask_all(
-        method: str, kind: type[Reply], request: tuple[object, ...]
-    ) -> dict[str, Reply]:
-        """Return every node's reply, or none if a node is unresponsive or lacks the method."""
-        replies = await asyncio.gather(
-            *[
-                try_call(transport, client, method, kind, request, seconds=CALL_SECONDS)
-                for client in clients.values()
-            ]
-        )
-        found = {n: reply for n, reply in zip(clients, replies, strict=True) if reply is not None}
-        return found if len(found) == len(clients) else {}
-
-    traffic, storage = await asyncio.gather(
-        ask_all(HOT, HotReply, HotRequest(b"", 0)), ask_all(STORAGE, NodeStorage, Nothing())
+    replies = await asyncio.gather(
+        *[
+            try_call(transport, client, HOT, HotReply, HotRequest(b"", 0), seconds=CALL_SECONDS)
+            for client in clients.values()
+        ]
     )
-    if not traffic:
+    traffic = [reply for reply in replies if reply is not None]
+    if not traffic or len(traffic) < len(clients):
         return None, None  # A plan for size must know the load, so that it does not worsen that.
-    rates = [0.0] * len(owners)
-    for reply in traffic.values():
+    rates = [0.0] * len(view.owners)
+    for reply in traffic:
         for shard, reads, writes in reply.shards:
             rates[shard] += (reads + writes) / RATE_SCALE
-    load = tuple(rates) if max(node_totals(owners, groups, rates).values()) >= RATE_MIN else None
-    # Asking for sizes makes the leaders scan their shards, so ask only if the disks show a need.
-    stored = {node: float(reply.data_bytes) for node, reply in storage.items()}
-    if max(stored.values(), default=0) < BYTES_MIN or peak_of(stored)[0] < UNEVEN:
-        return load, None
-    replies = await ask_all(SIZES, SizesReply, Nothing())
-    sizes = {size.shard: size for reply in replies.values() for size in reply.shards}
-    if len(sizes) < len(owners):
-        return load, None  # The scans have not finished.
-    chunks = sum(size.file_size for size in sizes.values()) / len(owners)  # They are spread evenly.
-    return load, tuple([sizes[shard].size + chunks for shard in range(len(owners))])
+    is_busy = max(node_totals(view.owners, groups, rates).values()) >= RATE_MIN
+    return tuple(rates) if is_busy else None, size_sample(view, groups)
+
+
+def size_sample(view: ClusterView, groups: Sequence[GroupSpec]) -> Weights | None:
+    """Return the sizes from the leaders' heartbeats, or None if they are incomplete or small."""
+    reporting = {group.gid for group in view.groups if group.shard_bytes}
+    if not reporting.issuperset(view.owners):
+        return None  # A group that an older version leads would appear to be empty.
+    fullest = max(node_totals(view.owners, groups, view.shard_bytes).values(), default=0)
+    return view.shard_bytes if fullest >= BYTES_MIN else None

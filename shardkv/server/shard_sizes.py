@@ -1,8 +1,10 @@
 """The sizes of the shards that a node leads, measured in the background.
 
-The metrics and shard placement use them. A query returns the latest measurements and starts the
-next pass if one is due. A node that gets no queries therefore never scans, and frequent queries
-cause no additional work.
+The metrics use these exact counts, and so does shard placement while version 0.5.0 leads the
+controller. Later versions place shards by the estimates of `shardkv/node/stored_sizes.py`.
+
+A query returns the latest measurements and starts the next pass if one is due. A node that gets no
+queries therefore never scans, and frequent queries cause no additional work.
 """
 
 import asyncio

@@ -10,6 +10,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.healing import shard_samples
+from shardkv.server.shard_sizes import ShardSizes
 from simulator.cluster import SimCluster
 from tests.support.growing_cluster import (
     FIRST,
@@ -154,6 +155,26 @@ def test_hot_shards_spread_despite_faults_and_then_stay(
         await clerk.close()
 
     run(main(), seed=f"growth/tenants/{seed}")
+
+
+def test_shards_move_by_size_without_waiting_for_a_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shard_samples, "BYTES_MIN", 50_000)
+    monkeypatch.setattr(ShardSizes, "latest", lambda _: {})  # No scan ever finishes.
+
+    async def main() -> None:
+        cluster, clerk, writer = await begun("sizes")
+        await until(lambda: shard_peak(cluster) == 1, 30, "there are two groups")
+        names = [f"{{tenant{at}}}" for at in range(100)]
+        by_shard = dict(zip(await clerk.shards_of(names), names, strict=True))
+        config = controller(cluster).assembly.feed.view.config
+
+        await clerk.put_many({by_shard[at]: "x" * 20_000 for at in config.shards_of(FIRST)[:4]})
+
+        await until(lambda: shares(cluster) == {1: 4, 2: 8}, 15, "two tenants have moved")
+        await writer.check()
+        await clerk.close()
+
+    run(main(), seed="growth/sizes")
 
 
 @pytest.mark.parametrize("seed", some(range(6)))

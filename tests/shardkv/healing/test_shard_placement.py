@@ -5,11 +5,18 @@ from random import Random
 import pytest
 
 from shardctrler.node_states import NodeState
+from shardctrler.types import NO_GROUP
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.healing.cluster_view import ClusterView, GroupView, HealPolicy
 from shardkv.healing.planner import plan
 from shardkv.healing.shard_placement import EVEN, UNEVEN, Measurements, node_totals, peak_of
-from shardkv.healing.shard_samples import QUIET_INTERVALS, SAMPLES, ShardSamples
+from shardkv.healing.shard_samples import (
+    BYTES_MIN,
+    QUIET_INTERVALS,
+    SAMPLES,
+    ShardSamples,
+    size_sample,
+)
 from tests.support.instant_cluster import InstantCluster
 from tests.support.seeds import some
 
@@ -140,6 +147,33 @@ def test_a_plan_pins_its_shards_and_doubles_the_time_until_the_next() -> None:
     assert second - first == 2 * (first - 1) + 1
     assert samples.observe((1, 2, 2), second).pinned == {1}
     assert not samples.observe((1, 2, 2), first + POLICY.manual_transfer_seconds).pinned
+
+
+def test_the_first_assignment_pins_no_shard() -> None:
+    samples = ShardSamples(POLICY)
+    samples.observe((NO_GROUP, NO_GROUP), 0)
+
+    assert not samples.observe((1, 2), 1).pinned
+
+
+@pytest.mark.parametrize(
+    ("reported", "expected"),
+    [
+        ({1: ((0, BYTES_MIN),), 2: ((1, 5),), 3: ()}, (BYTES_MIN, 5)),
+        ({1: ((0, BYTES_MIN - 1),), 2: ((1, 5),), 3: ()}, None),
+        ({1: ((0, BYTES_MIN),), 2: (), 3: ()}, None),  # An older version leads group 2.
+    ],
+)
+def test_sizes_count_only_if_every_owner_reports_them_and_a_node_stores_enough(
+    reported: dict[int, tuple[tuple[int, int], ...]], expected: tuple[int, ...] | None
+) -> None:
+    groups = [GroupView(gid, shard_bytes=sizes) for gid, sizes in reported.items()]
+    sizes = dict(pair for pairs in reported.values() for pair in pairs)
+    view = ClusterView(
+        nodes=(), groups=tuple(groups), owners=(1, 2), shard_bytes=(sizes[0], sizes.get(1, 0))
+    )
+
+    assert size_sample(view, [GroupSpec(gid, (f"n{gid}",)) for gid in reported]) == expected
 
 
 def test_the_backoff_ends_after_a_long_time_without_plans() -> None:
