@@ -43,9 +43,17 @@ from shardkv.cli.node_health import (
     totals_json,
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
+from shardkv.diagnosis.balance import (
+    activity_json,
+    balance_json,
+    fetch_activity,
+    fetch_balance,
+    format_peaks,
+    notes_not_in,
+)
 from shardkv.diagnosis.events import UNIQUE_KINDS, aspect_of
 from shardkv.diagnosis.shard_availability import SERVED, describe_unserved
+from shardkv.diagnosis.shares import migration_json, node_shares, share_json
 from shardkv.diagnosis.survey import Survey
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
@@ -65,6 +73,7 @@ from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
+from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
 from shardkv.util.text import shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
@@ -205,6 +214,9 @@ def status(request: Request, watch: bool, events: bool) -> None:
     "disk" is the size of the node's files. "hits" is the percentage of records that were read from
     memory, which holds the latest writes, instead of from LevelDB's tables.
 
+    "shares" lists how many shards each node stores, that number as a multiple of an equal share,
+    and how full its disk is.
+
     "balance" is the largest share that any node has, as a multiple of an equal share, followed by
     what rebalancing does next or why it does nothing. It does not affect the exit status.
 
@@ -261,9 +273,11 @@ async def _watch(request: Request) -> list[str]:
 async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
     found = await conn.survey()
-    hint_queues, balance, settings = await asyncio.gather(
+    hint_queues, balance, activity, disks, settings = await asyncio.gather(
         hinted_writes_by_node(conn, found),
         fetch_balance(conn.transport, found.seen),
+        fetch_activity(conn.transport, found.seen),
+        ask_responding(conn, found, DISK, NodeDisk),
         ask_responding(conn, found, SETTINGS, NodeSettings),
     )
     report, node_loads, faults, alarms, locks, stored = await asyncio.gather(
@@ -288,6 +302,8 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
         stored=stored,
         hint_queues=hint_queues,
         balance=balance,
+        activity=activity,
+        disks=disks,
         at=datetime.now().astimezone(),
     )
 
@@ -306,6 +322,8 @@ class StatusView:
         stored: Storage statistics, by client address.
         hint_queues: Undelivered hinted writes, by node name.
         balance: The controller leader's balance report, or None if there is none.
+        activity: The controller leader's repair and rebalancing steps, or None if unknown.
+        disks: Disk usage, by client address.
         at: The current time.
     """
 
@@ -322,8 +340,13 @@ class StatusView:
         stored: Mapping[str, NodeStorage] = MappingProxyType({}),
         hint_queues: Mapping[str, HintQueueStatus] = MappingProxyType({}),
         balance: BalanceReport | None = None,
+        activity: Activity | None = None,
+        disks: Mapping[str, NodeDisk] = MappingProxyType({}),
         at: datetime,
     ) -> None:
+        self.activity, self.disks = activity, disks
+        self.shares = node_shares(found.view, found.seen)
+        self.migration = migration_json(found.view, found.seen)
         self.report = report
         self.balance = balance
         self.at = at
@@ -434,6 +457,7 @@ class StatusView:
                     "peer": node.peer,
                     "http": node.http,
                     **storage_json(self.stored.get(node.client)),
+                    **share_json(self.shares.get(node.node), self.disks.get(node.client)),
                     "kept": hinted_writes_json(self.hint_queues.get(node.node)),
                 }
                 for node in self.nodes
@@ -450,6 +474,8 @@ class StatusView:
             "locks": dict(zip(("held", "waiting"), self._lock_counts(), strict=True)),
             "healing": health_json(self.report) if self.report is not None else None,
             "balance": balance_json(self.balance),
+            "activity": activity_json(self.activity),
+            "migration": self.migration,
             "groups": [self._group_json(gid) for gid in self.gids],
         }
 
@@ -522,14 +548,25 @@ class StatusView:
         notices = [WrappedLine(line, "red") for line in errors if line]
         notices += [WrappedLine(line, "yellow") for line in self.warnings]
         notices += [WrappedLine(self.spare)] if self.spare else []
-        if self.report:
-            notices += [WrappedLine(f"healing: {line}") for line in self.report.planned_steps]
-        return Group(
-            *map(WrappedLine, lines), *notices, Text(), self._node_table(), self._group_table()
-        )
+        notices += map(WrappedLine, self._activity_lines())
+        tables = [self._node_table(), *([self._share_table()] if self.shares else [])]
+        return Group(*map(WrappedLine, lines), *notices, Text(), *tables, self._group_table())
+
+    def _activity_lines(self) -> list[str]:
+        """Return the steps that are in progress or planned, and the progress of a migration."""
+        if self.activity is not None:
+            lines = [f"repair: {line}" for line in self.activity.repairs]
+            lines += [f"rebalancing: {line}" for line in self.activity.rebalancing]
+        else:  # An older leader does not tell them apart.
+            steps = self.report.planned_steps if self.report is not None else ()
+            lines = [f"healing: {line}" for line in steps]
+        if (migration := self.migration) is not None:
+            shards = _pluralize(migration["shards"], "shard")
+            lines.append(f"migration: {migration['arrived']} of {shards} done")
+        return lines
 
     def _balance_line(self, balance: BalanceReport) -> str:
-        """Return the peaks, and the first note that no `healing:` line shows."""
+        """Return the peaks, and the first note that is not among the planned steps."""
         notes = notes_not_in(balance, self.report.planned_steps if self.report is not None else ())
         more = [f"{len(notes) - 1} more in `shardkv ctl plan`"] if len(notes) > 1 else []
         return "; ".join([format_peaks(balance), *notes[:1], *more])
@@ -574,6 +611,19 @@ class StatusView:
                 self._health_cell(liveness, ""),
                 format_last_seen(liveness, self.at),
                 Text(client),
+            )
+        return table
+
+    def _share_table(self) -> Table:
+        table = _table("\nshares", ("node", "shards", "share", "disk used"))
+        disks = {node.node: self.disks.get(node.client) for node in self.nodes}
+        for name, share in self.shares.items():
+            disk = disks.get(name)
+            table.add_row(
+                Text(name),
+                str(share.shards),
+                "" if share.ratio is None else f"{share.ratio:.2f}x",
+                "" if disk is None else _format_disk(disk),
             )
         return table
 
@@ -634,6 +684,10 @@ def _format_storage(stored: NodeStorage | None) -> tuple[str, str]:
         return "", ""
     hits = "" if stored.hit_percent is None else f"{stored.hit_percent:.0f} %"
     return decimal(stored.stored_bytes, separator=""), hits
+
+
+def _format_disk(disk: NodeDisk) -> str:
+    return f"{disk.used_percent:.0f} % of {decimal(disk.total_bytes, separator='')}"
 
 
 def _lag(replica: ReplicaStatus, leader: ReplicaStatus | None) -> int:

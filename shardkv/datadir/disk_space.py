@@ -134,6 +134,9 @@ class DiskSpace:
 
 MEASURE_SECONDS: Final = 60.0
 """Maximum age of the cached database sizes. A 20 GB database has 10,000 files."""
+MEASURE_SECONDS_MIN: Final = 2.0
+MEASURE_TIME_SHARE: Final = 0.002
+"""Between these bounds, the sizes are measured as often as this share of the time allows."""
 
 
 class DatabaseSizes:
@@ -153,17 +156,18 @@ class DatabaseSizes:
     ) -> None:
         self._directories, self._clock, self._run_in_thread = directories, clock, run_in_thread
         self._sizes = [0] * len(directories)
-        self._measured_at = -inf
+        self._due_at = -inf
         self._measuring = asyncio.Lock()
 
     async def get(self) -> Sequence[int]:
         """Return the sizes, measured at most `MEASURE_SECONDS` ago."""
         async with self._measuring:
-            if self._clock() - self._measured_at >= MEASURE_SECONDS:
+            if (started := self._clock()) >= self._due_at:
                 self._sizes = await self._run_in_thread(
                     lambda: [*map(directory_bytes, self._directories)]
                 )
-                self._measured_at = self._clock()
+                pause = (self._clock() - started) / MEASURE_TIME_SHARE
+                self._due_at = started + min(max(pause, MEASURE_SECONDS_MIN), MEASURE_SECONDS)
             return self._sizes
 
 

@@ -7,6 +7,7 @@ from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS
 from shardkv.diagnosis.controller_reports import fetch_report
 from shardkv.protocol.admin import BALANCE, PLANNED_MARKER, BalanceReport, Peak, Statuses
+from shardkv.protocol.monitoring import ACTIVITY, Activity
 
 NEXT_STEP: Final = "next step: "
 """The prefix of the note that describes a step which is due."""
@@ -20,6 +21,22 @@ async def fetch_balance(
     A leader of an older release rejects the request immediately.
     """
     return await fetch_report(transport, seen, BALANCE, BalanceReport, seconds)
+
+
+async def fetch_activity(
+    transport: Transport, seen: Statuses, seconds: float = CALL_SECONDS
+) -> Activity | None:
+    """Like `fetch_balance`, for the report that tells repairs from rebalancing."""
+    return await fetch_report(transport, seen, ACTIVITY, Activity, seconds)
+
+
+def activity_json(activity: Activity | None) -> dict[str, Any] | None:
+    """Convert a report to JSON."""
+    return activity and {
+        "state": activity.state,
+        "repairs": list(activity.repairs),
+        "rebalancing": list(activity.rebalancing),
+    }
 
 
 def balance_json(report: BalanceReport | None) -> dict[str, Any] | None:

@@ -6,8 +6,9 @@ from labrpc.transport import Transport
 from shardctrler.types import CONTROLLER
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.admin import BalanceReport, HealthReport, Statuses, leader_of
+from shardkv.protocol.monitoring import Activity
 
-Report = TypeVar("Report", BalanceReport, HealthReport)
+Report = TypeVar("Report", Activity, BalanceReport, HealthReport)
 
 
 async def fetch_report(

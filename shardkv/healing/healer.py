@@ -44,6 +44,7 @@ from shardkv.admin.cordons import states_after_migration
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
+from shardkv.healing.activity import activity_report
 from shardkv.healing.balance_report import balance_report
 from shardkv.healing.cluster_view import (
     ClusterView,
@@ -89,6 +90,7 @@ from shardkv.protocol.admin import (
     SilentNodes,
     rpc_handler,
 )
+from shardkv.protocol.monitoring import ACTIVITY, Activity
 
 log = logging.getLogger("shardkv.healing")
 
@@ -156,6 +158,7 @@ class Healer:
         serve_heartbeats(transport, host, own, moving)
         transport.serve(HEALTH, rpc_handler(Nothing, self._handle_health))
         transport.serve(BALANCE, rpc_handler(Nothing, self._handle_balance))
+        transport.serve(ACTIVITY, rpc_handler(Nothing, self._handle_activity))
         transport.serve(SILENT_NODES, rpc_handler(SilentNodes, self._handle_silent_nodes))
 
     def start(self) -> None:
@@ -354,6 +357,9 @@ class Healer:
 
     async def _handle_balance(self, _: Nothing) -> BalanceReport:
         return self.balance_report()
+
+    async def _handle_activity(self, _: Nothing) -> Activity:
+        return activity_report(self._cluster_view, self._plan, self.balance_report())
 
     def balance_report(self) -> BalanceReport:
         """Return how even the cluster is. The report is empty unless this healer is active."""

@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
-from shardkv.diagnosis.balance import balance_json
+from shardkv.diagnosis.balance import activity_json, balance_json
 from shardkv.diagnosis.quorum_loss import describe_outages, find_outages
+from shardkv.diagnosis.shares import migration_json, node_shares, share_json
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
     BalanceReport,
@@ -27,6 +28,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
+from shardkv.protocol.monitoring import Activity, NodeDisk
 
 SERVING = "serving"
 BUCKETS: Final = len(BOUNDS_US) + 1
@@ -48,6 +50,8 @@ class Sample(NamedTuple):
     storage: Mapping[str, NodeStorage | None] = MappingProxyType({})
     kept: Mapping[str, HintQueueStatus | None] = MappingProxyType({})
     balance: BalanceReport | None = None  # Also from the controller's leader.
+    activity: Activity | None = None  # Also from the controller's leader.
+    disks: Mapping[str, NodeDisk | None] = MappingProxyType({})
 
 
 def cluster_document(
@@ -69,7 +73,11 @@ def cluster_document(
         number: The document's sequence number.
         locations: The nodes whose data directories are known.
     """
-    nodes = [_node_json(name, view, before, now) for name in now.seen]
+    shares = node_shares(view, now.seen)
+    nodes = [
+        _node_json(name, view, before, now) | share_json(shares.get(name), now.disks.get(name))
+        for name in now.seen
+    ]
     outages = {one.gid: one for one in find_outages(now.seen, members_of(view))}
     commands = {location.node: location.command for location in locations if location.directory}
     groups = [
@@ -93,6 +101,8 @@ def cluster_document(
         ],
         "healing": list(now.health.planned_steps) if now.health is not None else [],
         "balance": balance_json(now.balance),
+        "activity": activity_json(now.activity),
+        "migration": migration_json(view, now.seen),
         "nodes": nodes,
         "groups": groups,
         "shards": _shards_json(view, now),

@@ -18,7 +18,7 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import try_call
-from shardkv.diagnosis.balance import fetch_balance
+from shardkv.diagnosis.balance import fetch_activity, fetch_balance
 from shardkv.diagnosis.events import EventLog
 from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
@@ -36,6 +36,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
+from shardkv.protocol.monitoring import DISK, NodeDisk
 
 log = logging.getLogger("shardkv.http.watching")
 
@@ -192,10 +193,11 @@ class ClusterMonitor:
         others = {
             name: address for name, address in client_addresses.items() if name != context.node
         }
-        reports, health, stored = await asyncio.gather(
+        reports, health, stored, disks = await asyncio.gather(
             asyncio.gather(*(self._poll_node(to) for to in others.values())),
             self._fetch_health(client_addresses),
             context.storage(),
+            self._fetch_disks(client_addresses),
         )
         now = self._loop.time()
         seen: dict[str, NodeStatus | None] = {context.node: context.status()}
@@ -211,6 +213,10 @@ class ClusterMonitor:
         for name in names:
             if seen[name] is not None:
                 self._last_seen[name] = now
+        balance, activity = await asyncio.gather(
+            fetch_balance(context.transport, seen, RPC_SECONDS),
+            fetch_activity(context.transport, seen, RPC_SECONDS),
+        )
         sample = Sample(
             now,
             {name: seen[name] for name in names},
@@ -219,7 +225,9 @@ class ClusterMonitor:
             health,
             storage,
             hint_queues,
-            await fetch_balance(context.transport, seen, RPC_SECONDS),
+            balance,
+            activity,
+            {name: disk for name, disk in disks.items() if seen[name] is not None},
         )
         self._sample = sample
         self._number += 1
@@ -254,6 +262,14 @@ class ClusterMonitor:
         transport = self._context.transport
         report = await try_call(transport, to, HEALTH, HealthReport, seconds=RPC_SECONDS)
         return report if report is not None and report.leads else None
+
+    async def _fetch_disks(self, addresses: Mapping[str, str]) -> dict[str, NodeDisk | None]:
+        transport = self._context.transport
+        calls = [
+            try_call(transport, to, DISK, NodeDisk, seconds=RPC_SECONDS)
+            for to in addresses.values()
+        ]
+        return dict(zip(addresses, await asyncio.gather(*calls), strict=True))
 
     def _notify(self) -> None:
         changed, self._changed = self._changed, self._loop.create_future()

@@ -343,7 +343,31 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             description="Groups that would avoidably lose quorum if one zone, rack or "
             "host failed, and undelivered hinted writes.",
         ),
-        healing=array_of(STRING, description="The next self-healing steps and their reasons."),
+        healing=array_of(
+            STRING, description="The next repair and rebalancing steps, and their reasons."
+        ),
+        activity={
+            "type": ["object", "null"],
+            "description": "The steps that are in progress, due or announced. Null if the "
+            "controller has no leader, or its leader runs 0.5.0 or older.",
+            "required": ["state", "repairs", "rebalancing"],
+            "properties": {
+                "state": {
+                    "type": "string",
+                    "description": "The state of rebalancing: `disabled`, `idle`, `active`, "
+                    "`waiting` or `blocked`.",
+                },
+                "repairs": array_of(STRING),
+                "rebalancing": array_of(STRING),
+            },
+        },
+        migration={
+            "type": ["object", "null"],
+            "description": "How many of the `shards` that configuration `config` moves have "
+            "`arrived`. Null if all have.",
+            "required": ["config", "shards", "arrived"],
+            "properties": {"config": INTEGER, "shards": INTEGER, "arrived": INTEGER},
+        },
         balance={
             "type": ["object", "null"],
             "description": "How even the nodes are. Null if the controller has no leader, or "

@@ -27,6 +27,7 @@ from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStor
 from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
 from shardkv.protocol.locks import LISTED_LOCKS_MAX, LOCKS, Locks
+from shardkv.protocol.monitoring import DISK, NodeDisk
 from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
 from shardkv.settings.backup_settings import settings_for_backup
@@ -72,6 +73,7 @@ class StatusReporter:
 
         transport.serve(LOAD, _handler(self.load))
         transport.serve(STORAGE, storage)
+        transport.serve(DISK, _handler(self._disk))
         transport.serve(
             DATA_DIRECTORIES, _handler(lambda: NodeLocations(self.peer_directories.known()))
         )
@@ -130,6 +132,10 @@ class StatusReporter:
         disk = databases.data_disk if databases is not None else None
         reads = (disk.buffer_reads, disk.table_reads) if disk is not None else (0, 0)
         return NodeStorage(*reads, data_bytes, log_bytes)
+
+    def _disk(self) -> NodeDisk:
+        space = self.disk_space.space
+        return NodeDisk(space.free, space.total)
 
     def auth_metrics(self) -> "AccessStats":
         """Return the authentication and audit metrics for the HTTP server."""

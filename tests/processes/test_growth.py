@@ -59,7 +59,7 @@ def test_new_nodes_get_shards_and_a_removed_group_is_not_rejoined(tmp_path: Path
             add_node(cluster, number)
         planned = b"create group 2 on n4, n5, n6 to give every node its share of the shards"
         wait_for(lambda: planned in cluster.cli("ctl", "plan").out, "healing's next look")
-        assert "healing: in" in cluster.cli("status").out.decode()
+        assert "rebalancing: in" in cluster.cli("status").out.decode()
 
         wait_for_shares(cluster, {1: 8, 2: 8})
 

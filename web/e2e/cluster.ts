@@ -10,6 +10,7 @@ const ROOT = resolve(import.meta.dirname, '../..')
 const PYTHON = process.env.PYTHON ?? join(ROOT, '.venv/bin/python')
 const READY_MS = 60_000
 const STOP_MS = 20_000
+const SHAPE = ['--groups', '2', '--shards', '16', '--keep-writes', 'cart/']
 
 export const NODES = ['n1', 'n2', 'n3'] as const
 export type NodeName = (typeof NODES)[number]
@@ -20,10 +21,13 @@ export class Cluster {
   private readonly pids = new Map<string, number>()
   private readonly restarted: ChildProcess[] = []
 
-  private constructor(private readonly base: number) {}
+  private constructor(
+    private readonly base: number,
+    private readonly shape: readonly string[],
+  ) {}
 
-  static async founded(): Promise<Cluster> {
-    const cluster = new Cluster(await freePorts())
+  static async founded(shape: readonly string[] = SHAPE): Promise<Cluster> {
+    const cluster = new Cluster(await freePorts(), shape)
     await cluster.start()
     return cluster
   }
@@ -34,7 +38,7 @@ export class Cluster {
 
   /** Runs `shardkv up`, reusing the existing data directory after a stop. */
   async start(): Promise<void> {
-    const shape = ['--groups', '2', '--shards', '16', '--keep-writes', 'cart/', '--base-port', String(this.base)]
+    const shape = [...this.shape, '--base-port', String(this.base)]
     const up = this.run('up', '--data', this.data, ...(existsSync(join(this.data, 'cluster.yaml')) ? [] : shape))
     this.up = up
     let said = ''
@@ -66,6 +70,14 @@ export class Cluster {
     const node = this.run('node', '--data', join(this.data, name))
     this.restarted.push(node)
     this.pids.set(name, node.pid!)
+  }
+
+  /** Initializes and starts a fourth node, which joins the cluster. */
+  join(name: string): void {
+    const data = join(this.data, name)
+    const client = `127.0.0.1:${this.base + 10 * NODES.length}`
+    this.command(['init', '--data', data, '--node', name, '--client', client, '--join', `127.0.0.1:${this.base}`])
+    this.restarted.push(this.run('node', '--data', data))
   }
 
   async stop(): Promise<void> {
@@ -106,11 +118,11 @@ async function ended(child: ChildProcess | null): Promise<void> {
   })
 }
 
-/** Finds a base port for 3 nodes with 3 ports each, below the ephemeral port range. */
+/** Finds a base port for 4 nodes with 3 ports each, below the ephemeral port range. */
 async function freePorts(): Promise<number> {
   for (let tries = 0; tries < 200; tries++) {
     const base = 10_000 + 100 * Math.floor(Math.random() * 210)
-    const ports = NODES.flatMap((_, node) => [0, 1, 2].map((port) => base + 10 * node + port))
+    const ports = [0, 1, 2, 3].flatMap((node) => [0, 1, 2].map((port) => base + 10 * node + port))
     if ((await Promise.all(ports.map(isFree))).every(Boolean)) return base
   }
   throw new Error('no free ports')

@@ -405,7 +405,7 @@ describe('an operator', () => {
     expect(steps).toEqual(order.filter((step) => steps.includes(step)))
     await page.getByRole('option', { name: `Shard ${shard}, group ${to}` }).waitFor()
     await view('Events')
-    await seen(`shard ${shard} is serving at group ${to}`)
+    await seen(new RegExp(`migrated 1 shard \\(.*\\) from group \\d to group ${to} in`))
     await sound(page)
   })
 

@@ -64,7 +64,7 @@ describe('nodes and groups', () => {
     expect(standing(cluster({ warnings }))).toMatchObject({ tone: 'warn', text: warnings[0] })
     const growing = standing(cluster({ healing: ['bootstrap group 2 on n4, n5, n6'] }))
     expect(growing.tone).toBe('idle')
-    expect(growing.text).toMatch(/are healthy; self-healing: bootstrap group 2 on n4, n5, n6$/)
+    expect(growing.text).toMatch(/are healthy; planned: bootstrap group 2 on n4, n5, n6$/)
     const without = [node('n1'), node('n2'), silent('n3')]
     expect(groupBadge(group(1, 'n1'), without)).toEqual({
       tone: 'warn', text: '2 of 3', more: 'n3 unavailable; cannot tolerate another failure',

@@ -30,6 +30,7 @@ access.table         OPERATE  ANSWERED
 access.usage         OPERATE  ANSWERED
 access.version       USER     ANSWERED
 access.who           OPEN     ANSWERED
+admin.activity       USER     DEFERRED
 admin.balance        USER     DEFERRED
 admin.beat           OPERATE  DEFERRED
 admin.beat2          OPERATE  DEFERRED
@@ -39,6 +40,7 @@ admin.check_peers    OPERATE  DEFERRED
 admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
+admin.disk           USER     ANSWERED
 admin.events         USER     UNREGISTERED
 admin.health         USER     DEFERRED
 admin.homes          OPERATE  ANSWERED

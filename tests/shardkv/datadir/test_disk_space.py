@@ -186,19 +186,26 @@ def test_database_sizes_include_large_values_and_are_cached(tmp_path: Path) -> N
     (tmp_path / "large").mkdir()
     (tmp_path / "000005.ldb").write_bytes(bytes(10))
     (tmp_path / "large" / "1").write_bytes(bytes(1000))
-    now = 5.0
+    now, duration = 5.0, 0.0
 
     async def aside(work: Callable[[], list[int]]) -> list[int]:
+        nonlocal now
         await asyncio.sleep(0)
+        now += duration
         return work()
 
     async def measured() -> None:
-        nonlocal now
+        nonlocal now, duration
         sizes = DatabaseSizes([tmp_path, tmp_path / "gone"], lambda: now, aside)
         assert await asyncio.gather(sizes.get(), sizes.get()) == [[1010, 0]] * 2
         (tmp_path / "000007.ldb").write_bytes(bytes(5))
         assert await sizes.get() == [1010, 0]
-        now += 60
-        assert await sizes.get() == [1015, 0]
+        now, duration = now + 2, 1.0
+        assert await sizes.get() == [1015, 0], "a quick measurement is soon repeated"
+        (tmp_path / "000008.ldb").write_bytes(bytes(5))
+        now += 58
+        assert await sizes.get() == [1015, 0], "a slow one is not"
+        now += 1
+        assert await sizes.get() == [1020, 0]
 
     asyncio.run(measured())

@@ -15,6 +15,14 @@ export type NodeDocument = {
   leads: number[]
   /** Undelivered hinted writes, and the prefixes that use hinted handoff. Older nodes omit the field. */
   kept?: { prefixes: string[]; keys: number; bytes: number; oldest_seconds: number | null; damaged: number } | null
+  /** The shards of all groups in which the node votes. Nodes before 0.6.0 omit this and the next three fields. */
+  shards?: number | null
+  /** `shards` divided by an equal share; null for an empty node that is out of service. */
+  share?: number | null
+  disk_used_percent?: number | null
+  disk_total_bytes?: number | null
+  data_bytes?: number | null
+  log_bytes?: number | null
   health: 'alive' | 'suspect' | 'dead' | null
   roomy: boolean | null
   quick: boolean | null
@@ -75,6 +83,14 @@ export type BalanceDocument = {
   notes: string[]
 }
 
+/** The healer's steps that are in progress, due or announced. */
+export type ActivityDocument = {
+  /** The state of rebalancing: disabled, idle, active, waiting or blocked. */
+  state: string
+  repairs: string[]
+  rebalancing: string[]
+}
+
 export type ClusterDocument = {
   number: number
   at: string
@@ -84,10 +100,14 @@ export type ClusterDocument = {
   outage?: string | null
   /** Groups whose placement needlessly lets the loss of one zone, rack or host stop them. */
   warnings?: string[]
-  /** The next self-healing steps, with their reasons. */
+  /** The next repair and rebalancing steps, with their reasons. */
   healing?: string[]
   /** Null if the controller has no leader, or its leader runs an older release. */
   balance?: BalanceDocument | null
+  /** Null in the same cases as `balance`. */
+  activity?: ActivityDocument | null
+  /** The progress of the newest configuration's migration, or null if it has finished. */
+  migration?: { config: number; shards: number; arrived: number } | null
   nodes: NodeDocument[]
   groups: GroupDocument[]
   shards: ShardDocument[]

@@ -31,9 +31,14 @@ export type Weight = 'bad' | 'warn' | 'good' | 'plain'
 /** Returns the severity of an event. */
 export function weightOf(event: EventDocument): Weight {
   if (event.kind === 'leaderless' || event.kind === 'replica') return 'bad'
-  if (event.kind === 'node') return event.is === 'silent' ? 'bad' : event.is === 'restarted' ? 'warn' : 'good'
+  if (event.kind === 'node') return event.is === 'silent' ? 'bad' : event.is === 'restarted' || event.is === 'forgotten' ? 'warn' : 'good'
   if (event.kind === 'disk') return event.is === 'full' || event.is === 'slow' ? 'warn' : 'good'
-  return 'plain'
+  return event.is === 'failed' || event.is === 'stalled' || event.is === 'abandoned' ? 'warn' : 'plain'
+}
+
+/** Returns the text of an event without a leading label that repeats its kind. */
+export function textOf({ kind, text }: EventDocument): string {
+  return text.startsWith(`${kind}: `) ? text.slice(kind.length + 2) : text
 }
 
 export const KINDS: Record<string, string> = {
@@ -45,6 +50,8 @@ export const KINDS: Record<string, string> = {
   members: 'Membership',
   replica: 'Replica',
   disk: 'Disk',
+  repair: 'Repair',
+  rebalancing: 'Rebalancing',
 }
 
 /** The event kinds that each filter selects. */
@@ -53,6 +60,8 @@ export const FILTERS: Record<string, readonly string[]> = {
   Migrations: ['shard', 'config'],
   Nodes: ['node', 'replica', 'disk'],
   Membership: ['members'],
+  Repairs: ['repair'],
+  Rebalancing: ['rebalancing'],
 }
 
 /** Returns the events that match the filters (all, if none is selected) and contain `words`, newest first. */

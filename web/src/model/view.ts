@@ -115,14 +115,15 @@ export function standing(now: ClusterDocument): Badge {
   }
   if (now.outage) said.push(now.outage)
   said.push(...(now.warnings ?? []))
-  const healing = (now.healing ?? []).map((step) => `self-healing: ${step}`)
+  // An older controller leader does not tell repairs from rebalancing, which `rebalancing.ts` describes.
+  const healing = now.activity?.repairs.map((step) => `repair: ${step}`) ?? (now.healing ?? []).map((step) => `planned: ${step}`)
   if (said.length > 0) {
     return { tone: leaderless.length > 0 ? 'bad' : 'warn', text: [...said, ...healing].join('; ') }
   }
   const moving = now.shards.filter((shard) => shard.phase === 'moving').length
   const stores = now.groups.filter((group) => group.role === 'store').length
   const all = `${plural(now.nodes.length, 'node')} and ${plural(stores, 'group')} are healthy`
-  const underWay = moving > 0 ? [`${plural(moving, 'shard')} migrating`, ...healing] : healing
+  const underWay = moving > 0 && !now.migration ? [`${plural(moving, 'shard')} migrating`, ...healing] : healing
   return { tone: underWay.length > 0 ? 'idle' : 'good', text: [all, ...underWay].join('; ') }
 }
 

@@ -3,7 +3,7 @@ import { escaped } from '../model/bytes'
 import { VIEWS, type ViewName } from '../model/places'
 import { Announcer } from './Announcer'
 import { Acting } from './acting'
-import { Banner } from './Banner'
+import { Banner, RebalancingBanner } from './Banner'
 import { Events } from './Events'
 import { Header } from './Header'
 import { Keys } from './Keys'
@@ -43,6 +43,7 @@ export function App() {
       </a>
       <Header />
       <Banner />
+      <RebalancingBanner />
       <main id="main" tabIndex={-1} className={lost && there ? 'stale' : undefined}>
         {stranger && <h1 className="unseen">Authentication required</h1>}
         {stranger ? <Login /> : there || view === 'keys' ? <View /> : <Waiting />}

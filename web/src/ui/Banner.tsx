@@ -1,4 +1,6 @@
+import { ProgressBar } from 'react-aria-components'
 import { timeOfDay } from '../model/format'
+import { rebalancing } from '../model/rebalancing'
 import { newVersion } from '../model/state'
 import { otherPages, standing } from '../model/view'
 import { Mark } from './parts'
@@ -23,6 +25,28 @@ export function Banner() {
           </>
         )}
       </p>
+    </div>
+  )
+}
+
+/** Shows what rebalancing is doing, or why it does not even out the nodes. */
+export function RebalancingBanner() {
+  const state = useKnown((known) => known.connection.state)
+  const cluster = useKnown((known) => known.cluster)
+  const now = cluster === null || state === 'lost' || state === 'stranger' ? null : rebalancing(cluster)
+  if (now === null) return null
+  return (
+    // The text changes every second, so screen readers do not announce it. They get the events instead.
+    <div className={`banner banner-${now.tone}`} role="status" aria-live="off" aria-label="Rebalancing">
+      <Mark tone={now.tone} />
+      <p>
+        <strong>{now.title}:</strong> {now.text}
+      </p>
+      {now.done !== undefined && (
+        <ProgressBar className="progress" aria-label="Shards migrated" value={now.done * 100}>
+          {({ percentage }) => <div className="progress-fill" style={{ width: `${percentage}%` }} />}
+        </ProgressBar>
+      )}
     </div>
   )
 }

@@ -2,7 +2,7 @@ import { useState } from 'react'
 import { Input, Label, SearchField, ToggleButton, ToggleButtonGroup } from 'react-aria-components'
 import type { EventDocument } from '../model/documents'
 import { plural, timeOfDay } from '../model/format'
-import { FILTERS, filtered, identity, KINDS, weightOf } from '../model/log'
+import { FILTERS, filtered, identity, KINDS, textOf, weightOf } from '../model/log'
 import { Mark, Panel } from './parts'
 import { useKnown } from './store'
 
@@ -51,7 +51,7 @@ export function EventList({ events }: { events: readonly EventDocument[] }) {
           <span className="event-kind">{KINDS[event.kind] ?? event.kind}</span>
           <span className="event-text">
             {weightOf(event) === 'bad' && <Mark tone="bad" />}
-            {event.text}
+            {textOf(event)}
           </span>
         </li>
       ))}

@@ -1,5 +1,6 @@
 import type { NodeDocument } from '../model/documents'
-import { count, duration, milliseconds, rate } from '../model/format'
+import { bytes, count, duration, milliseconds, NONE, rate } from '../model/format'
+import { isUneven, shareLabel } from '../model/rebalancing'
 import { groupColour, groupName, keptBadge, nodeBadge, placementBadge, troubleBadge } from '../model/view'
 import { BadgeView, Scroller } from './parts'
 import { useKnown } from './store'
@@ -13,6 +14,9 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
           <tr>
             <th scope="col">Node</th>
             <th scope="col">Health</th>
+            <th scope="col"><abbr title="The shards that the node stores, and that number as a multiple of an equal share">Shards, share</abbr></th>
+            <th scope="col" className="number"><abbr title="The size of the node's data and log files">Stored</abbr></th>
+            <th scope="col" className="number"><abbr title="How full the disk that holds the node's directory is">Disk used</abbr></th>
             <th scope="col">Leader of</th>
             <th scope="col" className="number">Reads/s</th>
             <th scope="col" className="number">Writes/s</th>
@@ -49,6 +53,13 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
         {kept !== null && <div><BadgeView badge={kept} /></div>}
       </td>
       <td>
+        <Share node={node} />
+      </td>
+      <td className="number">{typeof node.data_bytes === 'number' ? bytes(node.data_bytes + (node.log_bytes ?? 0)) : NONE}</td>
+      <td className="number">
+        <Disk node={node} />
+      </td>
+      <td>
         <Leads gids={node.leads} />
       </td>
       <td className="number">{rate(node.reads_per_second)}</td>
@@ -58,6 +69,30 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
       <td className="number">{count(node.waiting)}</td>
       <td className="number">{duration(node.uptime_seconds)}</td>
     </tr>
+  )
+}
+
+/** Shows the shard count, and a bar whose middle marks an equal share. */
+function Share({ node }: { node: NodeDocument }) {
+  const { shards, share } = node
+  if (typeof share !== 'number') return <span className="share"><span>{count(shards)}</span></span>
+  return (
+    <span className={isUneven(node) ? 'share share-uneven' : 'share'}>
+      <span>{count(shards)}</span>{' '}
+      <span className="share-bar" aria-hidden="true">
+        <span style={{ width: `${Math.min(100, 50 * share)}%` }} />
+      </span>
+      <span className="share-ratio">{shareLabel(share)}</span>
+    </span>
+  )
+}
+
+function Disk({ node: { disk_used_percent: used, disk_total_bytes: total } }: { node: NodeDocument }) {
+  if (typeof used !== 'number' || typeof total !== 'number') return NONE
+  return (
+    <>
+      {Math.round(used)}% <span className="soft small">of {bytes(total)}</span>
+    </>
   )
 }
 

@@ -19,10 +19,10 @@ export function Overview() {
       <h1 className="unseen">Overview</h1>
       <Figures />
       <div className="overview">
+        <Panel title="Nodes" id="nodes" className="wide">
+          <NodeTable nodes={cluster.nodes} by={cluster.by} />
+        </Panel>
         <div className="stack">
-          <Panel title="Nodes" id="nodes">
-            <NodeTable nodes={cluster.nodes} by={cluster.by} />
-          </Panel>
           <Panel title="Groups" id="groups">
             <GroupTable />
           </Panel>
@@ -31,12 +31,12 @@ export function Overview() {
             <Legend />
             {active.length > 0 && <MoveList moves={active.slice(0, 3)} brief />}
           </Panel>
-          {cluster.balance && <Balance balance={cluster.balance} />}
+          {cluster.balance && <Balance balance={cluster.balance} migrating={Boolean(cluster.migration)} />}
         </div>
         <div className="stack">
           <Charts />
           <Panel title="Events" id="events" aside={<a href={hrefOf('events')}>All events</a>}>
-            <EventList events={[...events].slice(-14).reverse()} />
+            <EventList events={[...events].slice(-10).reverse()} />
           </Panel>
         </div>
       </div>

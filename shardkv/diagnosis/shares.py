@@ -1,0 +1,76 @@
+"""Each node's share of the shards, for `status` and the web UI. This module performs no I/O."""
+
+from typing import Any, Final, NamedTuple
+
+from shardctrler.node_states import NodeState, state_of
+from shardctrler.types import CONTROLLER, View
+from shardkv.diagnosis.migration_events import moves_of, newest_replica, unfinished_moves
+from shardkv.protocol.admin import Statuses
+from shardkv.protocol.monitoring import NodeDisk
+
+HELD_PHASES: Final = ("serving", "moving", "parked")
+"""The phases in which a shard counts for a group. A migrating shard counts for its source."""
+
+
+class Share(NamedTuple):
+    """The shards of all groups in which a node votes."""
+
+    shards: int
+    ratio: float | None  # to an equal share; None if the node is not meant to have one
+
+
+def node_shares(view: View | None, seen: Statuses) -> dict[str, Share]:
+    """Return the share of each registered node, including those that do not respond.
+
+    An equal share is the mean over the active nodes and the others that still hold shards.
+    """
+    if view is None:
+        return {}
+    held = {str(node): 0 for node in view.directory.nodes}
+    for gid in sorted({*view.config.groups, *view.config.departed} - {CONTROLLER}):
+        if (replica := newest_replica(gid, seen)) is None:
+            nodes = [str(member.node) for member in view.members(gid)]
+            shards = len(view.config.shards_of(gid))
+        else:
+            nodes = [voter.node for voter in replica.voters]
+            shards = sum(shard.phase in HELD_PHASES for shard in replica.shards)
+        for node in nodes:
+            held[node] = held.get(node, 0) + shards
+    counted = [n for n in held if held[n] or state_of(view.directory, n) is NodeState.ACTIVE]
+    total = sum(held.values())
+    return {
+        node: Share(shards, shards * len(counted) / total if total and node in counted else None)
+        for node, shards in held.items()
+    }
+
+
+def share_json(share: Share | None, disk: NodeDisk | None) -> dict[str, Any]:
+    """Return a node's share and disk usage, with nulls for what is unknown."""
+    return {
+        "shards": share and share.shards,
+        "share": None if share is None or share.ratio is None else round(share.ratio, 2),
+        "disk_used_percent": disk and disk.used_percent,
+        "disk_total_bytes": disk and disk.total_bytes,
+    }
+
+
+def migration_json(view: View | None, seen: Statuses) -> dict[str, int] | None:
+    """Return the progress of the newest configuration's migration, or None if it has finished."""
+    if view is None:
+        return None
+    moves = moves_of(view.config)
+    unfinished = unfinished_moves(view.config.number, moves, seen)
+    # Without any reply from a destination, only the source shows whether the shard has left.
+    gids = sorted({gid for move in unfinished for gid in (move.source, move.destination)})
+    replicas = {gid: newest_replica(gid, seen) for gid in gids}
+    left = sum(
+        replicas[move.destination] is not None
+        or (
+            (source := replicas[move.source]) is not None
+            and any(shard.shard == move.shard for shard in source.shards)
+        )
+        for move in unfinished
+    )
+    if not left:
+        return None
+    return {"config": view.config.number, "shards": len(moves), "arrived": len(moves) - left}
