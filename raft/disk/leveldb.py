@@ -190,7 +190,7 @@ class LevelDB:
         self._worker = Worker(f"leveldb-{path.name}")
         self._preallocator = WalPreallocator(path)
         self._buffer = WriteBuffer()
-        self._priority_lowered = False
+        self._priority_check_at: float = options.write_buffer_bytes // 2  # see `_check_priority`
         self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
         self._reclaimer = Reclaimer(path, self._db, self._worker, self._submit_buffer, self._guard)
@@ -660,6 +660,18 @@ class LevelDB:
         self._reclaimer.deletes += deletes
         large.sync()
         combined.write()
+        self._check_priority()
+
+    def _check_priority(self) -> None:
+        """Lower the priority of the background thread if it starts before the first `flush`.
+
+        LevelDB starts it when the first memtable is full, which cannot be observed directly. Until
+        that flush, this method therefore looks for it after every MiB.
+        """
+        if self.space.written >= self._priority_check_at:
+            self._priority_check_at = self.space.written + MIB
+            with contextlib.suppress(OSError):  # not a storage failure
+                lower_thread_priority()
 
     def _on_batch_written(self, batch: Batch, size: int, error: BaseException | None) -> None:
         """Handle a finished batch. A failed one stays readable, and the next write raises."""
@@ -707,8 +719,8 @@ class LevelDB:
             raise OSError("LevelDB could not create a new write-ahead log; check free disk space")
         self._large.mark_durable()
         rotate_info_log(self.path / INFO_LOG)
-        if not self._priority_lowered:  # LevelDB starts its background thread only when it has work
-            self._priority_lowered = True
+        if self._priority_check_at < inf:  # the background thread exists by now
+            self._priority_check_at = inf
             with contextlib.suppress(OSError):  # not a storage failure
                 lower_thread_priority()
 

@@ -789,6 +789,34 @@ def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str)
     assert set(nices[:-1]) == {ours} and len(nices) == 4, "expected the loop and two sync threads"
 
 
+UNFLUSHED = """
+import asyncio, os, sys
+from pathlib import Path
+from raft.disk.leveldb import LevelDB, LevelDBOptions
+
+async def main():
+    disk = LevelDB.create(Path(sys.argv[1]) / "one", LevelDBOptions(write_buffer_bytes=2**20))
+    for number in range(40):
+        disk.write([(b"%d" % number, bytes(2**16))])
+        await disk.space.drain_buffer()
+    print(max(os.getpriority(os.PRIO_PROCESS, int(t)) for t in os.listdir("/proc/self/task")))
+    await disk.close()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
+def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path: Path) -> None:
+    ran = subprocess.run(
+        [sys.executable, "-c", UNFLUSHED, tmp_path],
+        cwd=REPOSITORY, capture_output=True, text=True, check=True, timeout=60,
+    )  # fmt: skip
+
+    assert int(ran.stdout) == max(BACKGROUND_NICE, os.getpriority(os.PRIO_PROCESS, 0))
+
+
 # Batching syncs and flushes
 
 
