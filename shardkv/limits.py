@@ -106,8 +106,14 @@ CHUNK_BYTES_MAX: Final = 256 * KIB
 """Maximum size of the rows in one chunk. A larger row is sent in a chunk of its own."""
 CHUNK_ROW_OVERHEAD_BYTES: Final = 16
 """Size of a row in a chunk in addition to its key and value, rounded up."""
+BUSY_CHUNK_BYTES: Final = 144 * KIB
+"""Replaces `CHUNK_BYTES_MAX` while the source's or the destination's node is serving clients.
+
+A full chunk must still be stored as a large value (`raft/disk/large_values.py`). Smaller ones go
+through the log's tables, whose compactions delay clients more than the chunks do.
+"""
 COPIES_MAX: Final = 4
-"""Maximum number of shards that a group pulls concurrently, each with one chunk in flight."""
+"""Number of concurrent incoming shards on a node at which no group starts an additional one."""
 COPY_BYTES_PER_SECOND: Final = 64 * MIB
 """Rate limit for all incoming shard transfers of one node."""
 CHUNK_CHANGES_MAX: Final = 4_096
@@ -122,6 +128,9 @@ CHANGE_ROWS_MAX: Final = 4_000_000
 
 This leaves room for 2,000 writes per second during the 15 minutes that it takes to transfer several
 gigabytes.
+"""
+PACED_CHANGES_MAX: Final = CHANGE_ROWS_MAX // 8
+"""A transfer whose change log is longer no longer pauses for clients, so that it need not restart.
 """
 RESTARTS_MAX: Final = 3
 """Maximum number of times that a transfer restarts.

@@ -14,6 +14,7 @@ import raft.host.host
 import shardkv.migration.driver
 import shardkv.server.session_expiry
 import shardkv.server.transfer_source
+import shardkv.server.transfer_throttle
 import shardkv.statemachine.store_machine
 from raft.core.config import KIB, MIB, RaftConfig
 from raft.host.host import CompactionConfig
@@ -51,7 +52,7 @@ class Knobs:
     chunk_bytes: int = CHUNK_BYTES_MAX
     housekeeping_seconds: float = 0.5
     copies: int = COPIES_MAX
-    """The number of shards that a group transfers concurrently."""
+    """The number of shards that a node pulls concurrently."""
     freeze_bytes: int = FREEZE_BYTES
     """A shard is frozen once less than this remains to be transferred."""
     change_rows_max: int = CHANGE_ROWS_MAX
@@ -118,6 +119,7 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
         (vars(raft.host.host), "HOUSEKEEPING_SECONDS", knobs.housekeeping_seconds),
         (vars(shardkv.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),
         (vars(shardkv.migration.driver), "COPIES_MAX", knobs.copies),
+        (vars(shardkv.server.transfer_throttle), "COPIES_MAX", knobs.copies),
         (vars(shardkv.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),

@@ -31,6 +31,7 @@ from raft.host.background import start_supervised_task
 from raft.host.deadlines import NEVER, DeadlineQueue
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
+from raft.host.pacing import Pacer
 from raft.host.quiescence import QuiescentRaft
 from raft.host.replica import Replica
 from raft.host.sender import Sender
@@ -54,7 +55,9 @@ log = logging.getLogger("raft.host")
 
 GARBAGE_ROWS_MAX: Final = 1_000
 GARBAGE_PAUSE_SECONDS: Final = 0.01
-"""Minimum pause between two batches of `Host.collect_garbage`."""
+"""Minimum pause between two batches on a busy node, and in `Host.collect_garbage`."""
+BUSY_GARBAGE_ROWS: Final = 125
+"""Replaces `GARBAGE_ROWS_MAX` on a busy node, where a request may have to wait for one batch."""
 DROP_REASONS_MAX: Final = 64
 """Maximum number of distinct reasons for which dropped frames are counted. Beyond it, undecodable
 frames are counted as "malformed".
@@ -72,6 +75,10 @@ GC_BATCHES_MAX: Final = 20
 STREAM_DOUBLINGS_MAX: Final = 6
 """Each aborted snapshot stream doubles the log retention limit for the next one, up to this many
 times.
+"""
+PACED_BACKLOG_DIVISOR: Final = 8
+"""A snapshot stops pausing for clients once it retains `1 / PACED_BACKLOG_DIVISOR` of the log
+retention limit, so that the pauses do not cause it to be aborted.
 """
 LARGE_LOG_FACTOR: Final = 8
 """Factor by which a log of large entries may exceed the size limit.
@@ -142,6 +149,8 @@ class Host:
         self.replicas: dict[GroupId, Replica] = {}
         self.entry_cache: Final = EntryCache(config.cache_bytes_max)
         """The entry cache shared by the logs of all replicas."""
+        self.pacer: Pacer | None = None
+        """Slows down optional snapshots and garbage collection. Set it before replicas start."""
         self.dropped: Counter[str] = Counter()  # dropped envelopes and frames, by reason
         self._member_nodes: dict[GroupId, tuple[Membership, dict[ReplicaId, NodeId]]] = {}
         self._log_store = log_store
@@ -313,6 +322,7 @@ class Host:
             boot=self._boot,
             tracer=tracer,
         )
+        replica.transfers.pacer = self.pacer
         self.replicas[gid] = replica
         self._wake(replica)
         return replica
@@ -389,6 +399,11 @@ class Host:
         """Set the check for free disk space, whose result is sent to peers in every frame."""
         self._codec.has_disk_space = has_disk_space
 
+    @property
+    def should_postpone_cleanup(self) -> bool:
+        """Whether clients already compete with a move, and the node does not need the space now."""
+        return self.pacer is not None and self.pacer.is_contended and self._codec.has_disk_space()
+
     def quorum_has_space(self, gid: GroupId) -> bool:
         """Return whether a quorum of the group's voters is responsive and has free disk space.
 
@@ -403,16 +418,27 @@ class Host:
         if not self._full_nodes and self._codec.has_disk_space():
             return True
         core = self.replicas[gid].core
-        full = {
-            member.id
-            for member in members(core.membership).values()
-            if member.node in self._full_nodes
-            or (member.node == self.node and not self._codec.has_disk_space())
-        }
+        full = {member.id for member in members(core.membership).values() if self._is_full(member)}
         now = self._loop.time()
         return VoterConfig.of(core.membership).has_quorum(
             lambda voter: voter not in full and core.is_active(voter, now)
         )
+
+    def full_members(self, replica: Replica) -> list[NodeId]:
+        """Return the responsive members of a replica's group that are low on disk space."""
+        if not self._full_nodes and self._codec.has_disk_space():
+            return []
+        core, now = replica.core, self._loop.time()
+        return [
+            member.node
+            for member in members(core.membership).values()
+            if self._is_full(member) and core.is_active(member.id, now)
+        ]
+
+    def _is_full(self, member: Member) -> bool:
+        if member.node == self.node:
+            return not self._codec.has_disk_space()
+        return member.node in self._full_nodes
 
     # Turns and timers
 
@@ -541,13 +567,37 @@ class Host:
             if any(self._should_compact(replica) for replica in self.replicas.values()):
                 await self.compact()
             self._log_store.sweep(GARBAGE_ROWS_MAX)  # only once, because it costs an fsync
-            until = self._loop.time() + GC_SECONDS_MAX
-            for _ in range(GC_BATCHES_MAX):
-                if self._data_disk.backpressure is not None or not self._collect_garbage_batch():
-                    break
-                if self._loop.time() >= until:
-                    break
-                await asyncio.sleep(0)
+            if self.pacer is not None and self.pacer.is_busy and self._codec.has_disk_space():
+                await self._collect_garbage_between_requests(self.pacer)
+            else:
+                await self._collect_garbage_in_a_burst()
+
+    async def _collect_garbage_in_a_burst(self) -> None:
+        until = self._loop.time() + GC_SECONDS_MAX
+        for _ in range(GC_BATCHES_MAX):
+            if self._data_disk.backpressure is not None or not self._collect_garbage_batch():
+                break
+            if self._loop.time() >= until:
+                break
+            await asyncio.sleep(0)
+
+    async def _collect_garbage_between_requests(self, pacer: Pacer) -> None:
+        """Do the work of one pass in small batches with pauses between them.
+
+        The batches are charged to the budget but do not wait for it. Deletion frees the space that
+        transfers fill, so it goes before them.
+        """
+        spent, until = 0.0, self._loop.time() + HOUSEKEEPING_SECONDS
+        while spent < GC_SECONDS_MAX and self._loop.time() < until:
+            started = pacer.clock()
+            if self._data_disk.backpressure is not None:
+                break
+            if not self._collect_garbage_batch(BUSY_GARBAGE_ROWS):
+                break
+            seconds = pacer.clock() - started
+            pacer.charge(seconds, 0)
+            spent += seconds
+            await asyncio.sleep(GARBAGE_PAUSE_SECONDS)
 
     async def collect_garbage(self) -> None:
         """Delete all garbage now, pausing after each batch for as long as the batch took."""
@@ -558,16 +608,16 @@ class Host:
             more = self._data_disk.backpressure is not None or self._collect_garbage_batch() or more
             await asyncio.sleep(max(self._loop.time() - started, GARBAGE_PAUSE_SECONDS))
 
-    def _collect_garbage_batch(self) -> bool:
+    def _collect_garbage_batch(self, rows_max: int = GARBAGE_ROWS_MAX) -> bool:
         """Delete one batch of each kind of garbage, and return whether more may remain."""
         more = False
         for replica in list(self.replicas.values()):
-            more = replica.collect_garbage(GARBAGE_ROWS_MAX) or more
+            more = replica.collect_garbage(rows_max) or more
             if isinstance(replica.store, ReplicaData):
-                more = replica.store.collect_garbage(GARBAGE_ROWS_MAX) or more
+                more = replica.store.collect_garbage(rows_max) or more
         if self._may_have_orphans:
             live_groups = {record.gid: None for record in self.records()} | self._dropping
-            self._may_have_orphans = self._sweep.delete_batch(live_groups, GARBAGE_ROWS_MAX)
+            self._may_have_orphans = self._sweep.delete_batch(live_groups, rows_max)
         return more or self._may_have_orphans
 
     def _should_compact(self, replica: Replica) -> bool:
@@ -609,6 +659,8 @@ class Host:
             if self._codec.has_disk_space()
             else 0
         )
+        if backlog * PACED_BACKLOG_DIVISOR > self._compaction.snapshot_log_bytes_max:
+            replica.transfers.stop_pacing()
         if backlog > self._compaction.snapshot_log_bytes_max << doublings:
             replica.abort_snapshots(floor)
 

@@ -14,7 +14,7 @@ Source: Raft (extended), section 7 (figure 13), with explicit acknowledgment of 
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from raft.ports import Capture, StagedSnapshot, StateStore
@@ -125,8 +125,13 @@ class SnapshotSender:
         target: ReplicaId,
         term: Term,
         post: Callable[[SnapshotChunk], None],
+        pause: Callable[[int], Awaitable[None]] | None = None,
     ) -> bool:
-        """Send all chunks, close the capture, and return whether the receiver has all of them."""
+        """Send all chunks, close the capture, and return whether the receiver has all of them.
+
+        Args:
+            pause: Awaited between two chunks, with the size of the one that was acknowledged.
+        """
         self.stream = stream
         try:
             chunks = iter(capture.chunks(self._chunk_bytes_max))
@@ -140,6 +145,8 @@ class SnapshotSender:
                 )  # fmt: skip
                 if not await self._send_chunk(chunk, post):
                     return False
+                if pause is not None and following is not None:
+                    await pause(len(data))
                 data = following
                 self._number += 1
             return True

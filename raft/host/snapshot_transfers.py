@@ -14,6 +14,7 @@ from typing import Any
 
 from raft.core.messages import InstallSnapshot
 from raft.errors import BadChunk
+from raft.host.pacing import Pacer, is_optional_move
 from raft.host.quiescence import QuiescentRaft
 from raft.host.snapshot_stream import (
     CHUNK_ATTEMPTS_MAX,
@@ -41,6 +42,7 @@ class Stream:
     term: Term
     floor: Index
     sent: bool = False
+    may_pause: bool = True
     task: "asyncio.Task[None] | None" = None
 
 
@@ -67,6 +69,7 @@ class SnapshotTransfers:
         "_store",
         "_wake",
         "abort_count",
+        "pacer",
         "receiver",
         "stream_number",
         "streams",
@@ -91,6 +94,8 @@ class SnapshotTransfers:
         self._post, self._wake = post, wake
         self._run_guarded, self._spawn = guarded, spawn
         self._loop = asyncio.get_running_loop()
+        self.pacer: Pacer | None = None
+        """The budget to which chunks are charged. Only those of optional moves wait for it."""
         self.receiver = SnapshotReceiver(store)
         self.streams: dict[ReplicaId, Stream] = {}
         """The outgoing streams, by follower."""
@@ -133,8 +138,9 @@ class SnapshotTransfers:
         last = capture.meta.last
         self.stream_number += 1
         complete = await stream.sender.run(
-            capture, self.stream_number, self._id, follower, stream.term, self._post
-        )
+            capture, self.stream_number, self._id, follower, stream.term, self._post,
+            partial(self._pace, follower, stream),
+        )  # fmt: skip
         log.info(
             "group %d: snapshot %d to replica %d %s", self._gid, last.index, follower,
             "sent" if complete else "aborted",
@@ -147,6 +153,26 @@ class SnapshotTransfers:
             if self._core.term == stream.term:
                 self._run_guarded(partial(self._core.report_snapshot, follower, complete))
         self._wake()
+
+    async def _pace(self, follower: ReplicaId, stream: Stream, size: int) -> None:
+        """Charge a chunk to the budget, and wait for it unless the group needs the follower.
+
+        This is decided for each chunk, because a move becomes a repair when a voter fails.
+        """
+        if self.pacer is None:
+            return
+        core, now = self._core, self._loop.time()
+        if stream.may_pause and is_optional_move(
+            core.membership, follower, lambda voter: core.is_active(voter, now)
+        ):
+            await self.pacer.pause(0.0, size)
+        else:
+            self.pacer.charge(0.0, size)
+
+    def stop_pacing(self) -> None:
+        """Send the rest of the current streams at full speed."""
+        for stream in self.streams.values():
+            stream.may_pause = False
 
     def handle_reply(self, reply: ChunkReply) -> None:
         """Pass a follower's chunk reply to its stream."""
@@ -220,6 +246,8 @@ class SnapshotTransfers:
             )
             self.receiver.abort()
             next_chunk = -1
+        if self.pacer is not None:
+            self.pacer.charge(0.0, len(chunk.data))
         reply = ChunkReply(self._id, chunk.source, chunk.stream, next_chunk)
         backpressure = self._store.backpressure
         if backpressure is None:

@@ -492,6 +492,17 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
         "shardkv_migration_sent_bytes", "Bytes of shard data sent from this node to other groups.",
         node.assembly.service.sent_shard_bytes,
     )  # fmt: skip
+    throttle = node.assembly.service.throttle
+    yield _counter(
+        "shardkv_move_budget_spent_seconds", "Estimated time that this node has spent on shard "
+        "transfers, snapshots, usage scans and paced deletion.",
+        throttle.budget.spent_seconds,
+    )  # fmt: skip
+    yield _counter(
+        "shardkv_move_budget_paused_seconds", "Time for which such work has paused on this node to "
+        "let client requests go first, summed over concurrent transfers.",
+        throttle.paused_seconds,
+    )  # fmt: skip
 
 
 _UNFINISHED: Final = {

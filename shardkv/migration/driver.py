@@ -9,9 +9,12 @@ The driver proposes one batch of consecutive chunks per shard at a time, and pre
 batch while the current one commits. This is safe because chunks may be read at any time
 (`statemachine/chunks.py`), and a chunk that does not continue the staged data has no effect. A
 batch is one log entry, and contains several chunks only on an idle node
-(`TransferThrottle.batch_chunks`). A group transfers up to `COPIES_MAX` shards concurrently, and all
-incoming transfers on a node share one rate limit. The last chunk is proposed together with the
-install, so only one RPC and one commit separate the freeze from the install.
+(`TransferThrottle.batch_chunks`). The last chunk is proposed together with the install, so only one
+RPC and one commit separate the freeze from the install.
+
+All groups on a node share one `TransferThrottle`, which decides when another shard may start and
+how long a transfer pauses for clients. A transfer that has started never waits for its turn again,
+because its source may freeze the shard at any time, and it does not pause once the shard is frozen.
 
 No step holds a resource while it waits for another group. It polls that group with backoff instead.
 """
@@ -29,11 +32,7 @@ from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
-from shardkv.limits import (
-    CHANGE_ROWS_MAX,
-    CHUNK_BYTES_MAX,
-    COPIES_MAX,
-)
+from shardkv.limits import CHANGE_ROWS_MAX, CHUNK_BYTES_MAX, COPIES_MAX
 from shardkv.migration.abandoned import has_abandoned_peer, plan_abandon
 from shardkv.migration.peers import Peers
 from shardkv.migration.plan import (
@@ -48,6 +47,7 @@ from shardkv.migration.plan import (
     owners_since,
 )
 from shardkv.migration.progress import Progress, ProgressMeter
+from shardkv.migration.reserve import PERMIT_SECONDS, have_reserve
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -63,9 +63,12 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.kv import BadFrame
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
+from shardkv.server.move_budget import PAUSE_SECONDS_MAX
+from shardkv.server.transfer_source import may_pause
+from shardkv.server.transfer_throttle import TransferThrottle
 from shardkv.statemachine.rows import ShardRecord
-from shardkv.types import Answer, Code, CopyId
-from shardkv.util.backoff import PAUSE_SECONDS_MAX, Backoff, TransferThrottle
+from shardkv.types import NO_COPY, Answer, Code, CopyId
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.handover")
 
@@ -95,6 +98,11 @@ def _pulls_data_rows(step: MigrationStep) -> bool:
     return isinstance(step, Pull) and cursor_counter(step.cursor) is None
 
 
+def _starts_transfer(step: MigrationStep) -> bool:
+    """Return whether the step pulls the first chunk of a shard."""
+    return isinstance(step, Pull) and step.copy_id == NO_COPY
+
+
 def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
     """Return whether another chunk may join `batch`.
 
@@ -104,6 +112,11 @@ def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
     """
     rows = [len(reply.chunk.rows) for reply in batch if reply.chunk is not None]
     return len(rows) < chunks_max and sum(rows) < BATCH_ROWS and rows[-1] > 1
+
+
+def _is_unserved(reply: migration.PullReply) -> bool:
+    """Return whether the source has stopped serving the shard, because it froze or dropped it."""
+    return reply.end is not None or reply.code is Code.OLD
 
 
 def _next_pull(pull: Pull, chunk: Chunk) -> Pull:
@@ -125,6 +138,16 @@ class _UnresponsiveGroup:
     def __init__(self, rng: Random) -> None:
         self.last_shard = ShardId(-1)  # the shard that was requested last
         self.backoff = Backoff(rng)
+
+    def choose_probe(self, pulls: list[Pull]) -> Pull:
+        """Return the pull whose turn it is.
+
+        A successful probe of a new shard starts its transfer. On a lossy link, probes would start
+        all transfers one by one, so they stop doing that at the usual limit.
+        """
+        started = [pull for pull in pulls if not _starts_transfer(pull)]
+        candidates = started if len(started) >= COPIES_MAX else pulls
+        return min(candidates, key=lambda pull: (pull.shard <= self.last_shard, pull.shard))
 
 
 class _OwnerHistory:
@@ -151,6 +174,7 @@ class MigrationDriver:
     ) -> None:
         self._server = server
         self._feed = feed
+        self._transport = transport
         self._peers = Peers(feed, transport)
         self._rng = rng
         self._throttle = throttle
@@ -163,6 +187,7 @@ class MigrationDriver:
         self._owner_histories: dict[ShardId, _OwnerHistory] = {}
         self._meters: dict[ShardId, ProgressMeter] = {}
         self._prefetches: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
+        self._urgent: dict[ShardId, None] = {}  # incoming shards whose last chunk was not paced
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
         server.rsm.listen(self.reconcile)
@@ -174,6 +199,7 @@ class MigrationDriver:
             self._closed = True
             self._feed.unlisten(self.reconcile)
         self._stop_timer()
+        self._throttle.record_pulls(self._server.gid, 0)
         running = (*self._steps.values(), *self._prefetches.values())
         await cancel_and_wait(*[task for _, task in running])
 
@@ -190,8 +216,9 @@ class MigrationDriver:
         steps = due_steps(
             machine.config_number, migrating, machine.change_count, CHANGE_ROWS_MAX, recovered
         )
-        # Start with the shards that may be frozen.
-        for step in sorted(self._limit_probes(steps), key=_pulls_data_rows):
+        self._record_pulls()
+        # Transfers that have started go first, because they count toward the limit on new ones.
+        for step in sorted(self._limit_probes(steps), key=_starts_transfer):
             self._start_step(step)
         if has_abandoned_peer(migrating, self._feed.view):
             self._start_step(StopWaiting(machine.config_number))
@@ -218,6 +245,8 @@ class MigrationDriver:
         self._unresponsive.clear()
         self._owner_histories.clear()
         self._meters.clear()
+        self._urgent.clear()
+        self._throttle.record_pulls(self._server.gid, 0)
         self._server.incoming.release_all()
 
     def _stop_timer(self) -> None:
@@ -239,40 +268,43 @@ class MigrationDriver:
             return  # the feed calls `reconcile` when there is a new configuration
         if (
             isinstance(step, Pull)
+            and _starts_transfer(step)
             and step.source not in self._unresponsive
-            and self._active_transfers >= COPIES_MAX
+            and not self._throttle.may_start_pull(self._server.gid)
         ):
-            return  # the pull starts when another transfer finishes
+            return  # a pull of this group is running, and calls `reconcile` when it ends
         task = self._loop.create_task(self._run_step(shard, step))
         self._steps[shard] = (step, task)
         task.add_done_callback(lambda finished: self._on_step_done(shard, finished))
+        if isinstance(step, Pull):
+            self._record_pulls()
 
-    @property
-    def _active_transfers(self) -> int:
-        """The number of running pulls, excluding those from unresponsive groups.
+    def _record_pulls(self) -> None:
+        """Report the number of running pulls, excluding those from unresponsive groups.
 
         An unresponsive group may be permanently lost, and must not block other transfers.
         """
-        return sum(
+        count = sum(
             isinstance(step, Pull) and step.source not in self._unresponsive
             for step, _ in self._steps.values()
         )
+        self._throttle.record_pulls(self._server.gid, count)
 
     def _limit_probes(self, steps: Iterable[MigrationStep]) -> Iterator[MigrationStep]:
         """Yield the steps, but at most one pull for each unresponsive group.
 
         That pull probes whether the group is back. The group's shards take turns as the probe.
         """
-        probes: dict[GroupId, Pull] = {}
+        waiting: dict[GroupId, list[Pull]] = {}
         for step in steps:
-            if not isinstance(step, Pull) or step.source not in self._unresponsive:
+            if isinstance(step, Pull) and step.source in self._unresponsive:
+                waiting.setdefault(step.source, []).append(step)
+            else:
                 yield step
-                continue
-            last, best = self._unresponsive[step.source].last_shard, probes.get(step.source)
-            if best is None or (step.shard <= last, step.shard) < (best.shard <= last, best.shard):
-                probes[step.source] = step
         pulling = {step.source for step, _ in self._steps.values() if isinstance(step, Pull)}
-        yield from (probe for source, probe in probes.items() if source not in pulling)
+        for source, pulls in waiting.items():
+            if source not in pulling:
+                yield self._unresponsive[source].choose_probe(pulls)
 
     async def _run_step(self, shard: ShardId, step: MigrationStep) -> None:
         """Execute one step, and back off if it made no progress."""
@@ -351,21 +383,22 @@ class MigrationDriver:
         started = self._loop.time()
         try:
             batch = await self._next_batch(pull)
+            if not self._server.should_pull_shards and not (batch and _is_unserved(batch[-1])):
+                self._server.incoming.release(pull.shard)
+                await self._wait_for_space()  # meanwhile, the source keeps serving the shard
+                return True
             if not batch:
                 return False
             last = batch[-1]
             if last.code is Code.OLD:
                 return await self._reset_lost_shard(pull)
+            is_paced = self._note_urgency(pull, last)
             if last.end is None:
                 self._server.incoming.release(pull.shard)
-                # Until this group pulls, the source keeps serving the shard.
-                if not is_catching_up and not self._server.should_pull_shards:
-                    await asyncio.sleep(POLL_SECONDS)
-                    return True
             for reply in batch:
                 if reply.chunk is not None and not await self._ensure_level(reply.chunk):
                     return False
-            wait = self._throttle.charge(sum([len(reply.data) for reply in batch]))
+            wait = self._throttle.received.charge(sum([len(reply.data) for reply in batch]))
             # A frozen shard is unavailable, so it is not throttled. Later transfers make up for it.
             if wait and last.end is None:
                 await asyncio.sleep(wait)  # do not prefetch: the response would go stale
@@ -374,13 +407,29 @@ class MigrationDriver:
             done = await self._stage(pull, batch)
         finally:
             self._server.incoming.release(pull.shard)
-        if done and last.end is None:  # never pause while the shard is frozen and unavailable
-            took = self._loop.time() - started
-            if not is_catching_up:
-                await asyncio.sleep(self._throttle.pause_after_commit(took))
-            elif last.changes_left:
-                await asyncio.sleep(min(took, PAUSE_SECONDS_MAX))
+        if done and is_paced:
+            await self._throttle.pause()  # the batch was charged when it was applied
+        elif done and is_catching_up and last.end is None and last.changes_left:
+            await asyncio.sleep(min(self._loop.time() - started, PAUSE_SECONDS_MAX))
         return done
+
+    async def _wait_for_space(self) -> None:
+        """Wait for one poll interval, unless the group may pull despite its low disk space."""
+        server, asked_at = self._server, self._loop.time()
+        if self._feed.number > server.machine.config_number:
+            addresses = [self._feed.address(server.gid, node) for node in server.full_members()]
+            if all(addresses) and await have_reserve(self._transport, addresses):
+                server.may_use_reserve_until = asked_at + PERMIT_SECONDS
+                return
+        await asyncio.sleep(POLL_SECONDS)
+
+    def _note_urgency(self, pull: Pull, reply: migration.PullReply) -> bool:
+        """Return whether a transfer yields to clients, and remember it for the next request."""
+        if may_pause(pull.cursor, is_frozen=reply.end is not None, changes=reply.changes_left):
+            self._urgent.pop(pull.shard, None)
+            return True
+        self._urgent[pull.shard] = None
+        return False
 
     async def _next_batch(self, pull: Pull) -> _Batch:
         """Return the batch that starts at `pull`, which may have been prefetched."""
@@ -415,14 +464,21 @@ class MigrationDriver:
         return batch
 
     async def _request_chunk(self, pull: Pull) -> migration.PullReply | None:
+        is_catching_up, is_wanted = not _pulls_data_rows(pull), self._server.should_pull_shards
+        if is_catching_up or (pull.shard in self._urgent and not _starts_transfer(pull)):
+            bytes_max = CHUNK_BYTES_MAX
+        elif is_wanted:
+            bytes_max = min(CHUNK_BYTES_MAX, self._throttle.chunk_bytes)
+        else:
+            bytes_max = 1  # the reply is needed only to learn whether the shard is frozen
         request = migration.PullRequest(
             pull.source,
             pull.shard,
             pull.number,
             pull.copy_id,
             pull.cursor,
-            CHUNK_BYTES_MAX,
-            freeze=cursor_counter(pull.cursor) is not None,
+            bytes_max,
+            freeze=is_catching_up and is_wanted,
         )
         return await self._peers.pull(request, lambda reply: self._is_usable(pull, reply))
 

@@ -166,6 +166,7 @@ class GroupServices:
         self._gc_clerk: Clerk | None = None
         self.hint_queue: HintedWriteQueue | None = None
         host.set_disk_space_check(services.has_disk_space)
+        host.pacer = self.service.throttle
         self._services = services
         self._rng = rng
         self._routing = SlotRouting(nshards)
@@ -220,6 +221,7 @@ class GroupServices:
         services, host = self._services, self.host
         tracer = None if services.tracing is None else services.tracing.group(gid)
         rsm = GroupStateMachine(machine, services, tracer, self._batcher)
+        rsm.on_chunks_applied = self.service.throttle.charge
         replica = await host.start_replica(gid, rsm, tracer)
         if self._closed:
             return  # the node has stopped, so nothing would close services started now
@@ -231,6 +233,7 @@ class GroupServices:
             self.feed,
             self._routing,
             has_disk_space=lambda: services.has_disk_space() and host.quorum_has_space(gid),
+            full_members=partial(host.full_members, replica),
             levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
             services=services,
         )
@@ -407,7 +410,7 @@ class GroupServices:
     @property
     def copied_bytes(self) -> int:
         """Bytes of shard data transferred to the groups led here since startup."""
-        return self.service.throttle.charged_bytes
+        return self.service.throttle.received.charged_bytes
 
     def stored_bytes(self, gid: GroupId) -> Mapping[int, int]:
         """Return the estimated bytes on disk of each shard of a group's local replica.

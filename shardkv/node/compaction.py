@@ -79,6 +79,7 @@ class Compactor:
         trim_logs: Trims the Raft logs of idle groups, or of all groups if its argument is true.
         collect_garbage: Deletes the rows that no replica needs.
         measure: Returns the disk usage of the databases in bytes.
+        should_postpone: Returns whether automatic compactions should wait for a move to end.
     """
 
     def __init__(
@@ -87,11 +88,13 @@ class Compactor:
         trim_logs: Callable[[bool], Awaitable[None]],
         collect_garbage: Callable[[], Awaitable[None]],
         measure: Callable[[], Awaitable[int]],
+        should_postpone: Callable[[], bool] = lambda: False,
     ) -> None:
         self.databases = {name: Database(space) for name, space in spaces.items()}
         self._trim_logs = trim_logs
         self._collect_garbage = collect_garbage
         self._measure = measure
+        self._should_postpone = should_postpone
         self._clock = asyncio.get_running_loop().time
         self._requests: list[asyncio.Future[Compacted | str]] = []  # a string says why it failed
         self._requested = asyncio.Event()
@@ -109,6 +112,7 @@ class Compactor:
             lambda busy: trimmer.trim(include_busy=busy),
             host.collect_garbage,
             databases.disk_bytes,
+            lambda: host.should_postpone_cleanup,
         )
 
     @property
@@ -178,7 +182,7 @@ class Compactor:
             if policy.should_flush(self._clock(), space.obsolete_bytes):
                 await space.flush()
                 policy.record_flush(self._clock())
-            if policy.should_survey(self._clock()):
+            if policy.should_survey(self._clock(), postpone=self._should_postpone()):
                 survey = await self._survey(database)
                 if pieces := policy.choose_pieces(self._clock(), *survey):
                     await self._compact(name, pieces, requested=False)

@@ -25,6 +25,8 @@ COMPACTION_SHARE: Final = 0.05
 """The fraction of the time that compactions may run if new dead space keeps appearing."""
 PAUSE_SECONDS_MAX: Final = 600.0
 """The longest pause that those two fractions can impose."""
+POSTPONE_SECONDS_MAX: Final = 300.0
+"""The longest time for which a move can postpone a survey and its compactions."""
 FUTILE_SHARE: Final = 0.25
 """A compaction was futile if it freed less than this fraction of the estimate."""
 BACKOFF_SECONDS: Final = CHECK_SECONDS
@@ -42,6 +44,7 @@ class CompactionPolicy:
         self._flushed_at = -inf
         self._changed = True  # an earlier process may have left dead space
         self._survey_from = -inf
+        self._postponed_at = inf  # since when the next survey has been postponed
         self._futile_bytes = 0
         self._futile_until = -inf
         self._held_back = False  # whether the backoff prevented a compaction
@@ -63,14 +66,26 @@ class CompactionPolicy:
         """Record a flush. It may have moved dead rows from the WAL into a table."""
         self._flushed_written, self._flushed_at, self._changed = self._written, now, True
 
-    def should_survey(self, now: float) -> bool:
-        """Return whether the dead space may have changed and may be measured again."""
+    def should_survey(self, now: float, *, postpone: bool = False) -> bool:
+        """Return whether the dead space may have changed and may be measured again.
+
+        Args:
+            postpone: Whether to wait, for at most `POSTPONE_SECONDS_MAX`. While shards are leaving,
+                a compaction would also rewrite rows that are about to be deleted.
+        """
+        if not postpone:
+            self._postponed_at = inf
+        else:
+            self._postponed_at = min(self._postponed_at, now)
+            if now < self._postponed_at + POSTPONE_SECONDS_MAX:
+                return False
         is_due = self._changed or (self._held_back and now >= self._futile_until)
         return is_due and now >= self._survey_from
 
     def choose_pieces(self, now: float, pieces: Sequence[Piece], cpu_seconds: float) -> list[Piece]:
         """Record a survey, and return the pieces to compact, with the least live data first."""
         self._changed = self._held_back = False
+        self._postponed_at = inf
         self._delay_survey(now, cpu_seconds / SURVEY_SHARE)
         chosen = [one for one in pieces if one.dead and one.dead >= one.size * DEAD_SHARE_MIN]
         dead = sum(piece.dead for piece in chosen)

@@ -46,6 +46,8 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._clock_listeners: list[Callable[[], None]] = []
         self.on_applied: Callable[[Rows, Index], None] | None = None
         """Called with each batch's rows and last index while watched (`change_feed.py`)."""
+        self.on_chunks_applied: Callable[[float, int], object] | None = None
+        """Called with the duration and the size in bytes of each batch that staged shard data."""
         self.measures_expiry = False
         """Whether to measure the time spent applying `Expire` commands."""
         self.expiry_seconds = 0.0
@@ -65,9 +67,12 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._clock_listeners.append(listener)
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        started = self._meter.clock()
+        started, chunks_before = self._meter.clock(), self._store.chunks_staged
         super().apply(entries, rows)
-        self._meter.apply.observe(self._meter.clock() - started)
+        seconds = self._meter.clock() - started
+        self._meter.apply.observe(seconds)
+        if self._store.chunks_staged != chunks_before and self.on_chunks_applied is not None:
+            self.on_chunks_applied(seconds, sum([len(entry.data) for entry in entries]))
         is_configured = self._store.config is not None
         if self._store.level != self._level or is_configured != self._is_configured:
             self._level, self._is_configured = self._store.level, is_configured

@@ -27,6 +27,7 @@ from shardkv.limits import (
     CHUNK_BYTES_MAX,
     FREEZE_BYTES,
     HOLD_SECONDS,
+    PACED_CHANGES_MAX,
     ROUNDS_UNTIL_SLOWER,
     SLOWED_BYTES_PER_SECOND,
     STALLED_ROUNDS_MAX,
@@ -41,6 +42,19 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code, CopyId
 
 log = logging.getLogger("shardkv.giving")
+
+
+def may_pause(cursor: bytes, *, is_frozen: bool, changes: int) -> bool:
+    """Return whether a transfer at `cursor` waits for the move budget (`move_budget.py`).
+
+    Only the initial scan of a shard that is still served does. A frozen shard is unavailable, and
+    the change rows must be copied faster than clients write them. The scan also stops pausing long
+    before its change log would force a restart, so pacing does not affect termination (L4).
+
+    Args:
+        changes: The length of the transfer's change log.
+    """
+    return cursor_counter(cursor) is None and not is_frozen and changes <= PACED_CHANGES_MAX
 
 
 class TransferProgress:
@@ -124,6 +138,15 @@ class TransferSource:
         self._record_time = record_time
         self._progress: dict[tuple[ShardId, CopyId], TransferProgress] = {}
         self._loop = asyncio.get_running_loop()
+
+    def is_paced(self, request: PullRequest) -> bool:
+        """Return whether the response to a pull should yield to this node's clients."""
+        machine, shard = self.machine, request.shard
+        return shard < machine.nshards and may_pause(
+            request.cursor,
+            is_frozen=machine.record(shard).phase is not Phase.MOVING,
+            changes=machine.change_count(shard),
+        )
 
     async def pull(self, request: PullRequest) -> PullReply:
         """Return the next chunk of a transfer from the applied state, or a rejection."""

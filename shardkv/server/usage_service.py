@@ -1,7 +1,5 @@
 """RPC handlers for size scans and traffic reports, for all groups on a node."""
 
-import asyncio
-
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
@@ -60,7 +58,7 @@ class UsageService:
         started = service.metrics.clock()
         reply = scan_step(server, request.options, request.cursors)
         # Scans share the budget of shard transfers, which protects the node's clients.
-        await asyncio.sleep(service.throttle.charge_read(service.metrics.clock() - started))
+        await service.throttle.pause(service.metrics.clock() - started)
         return reply
 
     async def hot(self, request: HotRequest) -> HotReply:

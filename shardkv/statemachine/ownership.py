@@ -127,6 +127,8 @@ class OwnedShards:
         self._window = window
         self._sessions_max = sessions_max
         self._uuid: GroupUuid | None = None
+        self.chunks_staged = 0
+        """The number of chunks that this object has staged. It is not replicated state."""
         self._clear()
 
     @property
@@ -498,6 +500,7 @@ class OwnedShards:
                 rows.delete(held.prefix + key)
             else:
                 rows.put(held.prefix + key, row)
+        self.chunks_staged += 1
         return DONE
 
     def _install(self, held: HeldShard, command: Install, rows: Rows) -> Answer:

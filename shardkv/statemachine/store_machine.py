@@ -160,6 +160,8 @@ class StoreMachine(OwnedShards):
     ) -> None:
         super().__init__(gid, nshards, window=window, sessions_max=sessions_max)
         self._idempotency_keys_max = idempotency_keys_max
+        self.client_writes = 0
+        """The number of client writes that this object has applied. It is not replicated state."""
 
     # Reads. The caller must ensure that the applied state is recent enough.
 
@@ -313,6 +315,7 @@ class StoreMachine(OwnedShards):
         if decoded.shard >= self.nshards:
             return _BAD_COMMAND
         held = self._shards[decoded.shard]
+        self.client_writes += isinstance(decoded, (Batch, Commit, Prepare, HintedWrite, RenewTtls))
         match decoded:
             case Batch():
                 return self._apply_batch(held, decoded, rows)
@@ -367,6 +370,7 @@ class StoreMachine(OwnedShards):
         """
         if command.shard >= self.nshards:
             return _BAD_COMMAND
+        self.client_writes += 1
         held = self._shards[command.shard]
         locked = False
         if not held.can_fast_write:

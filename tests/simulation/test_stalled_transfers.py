@@ -11,10 +11,12 @@ from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.limits import RESTARTS_MAX
+from shardkv.migration.reserve import FREE_BYTES_MIN
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
+from tests.simulation.test_paced_moves import report_free_bytes
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +78,7 @@ def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
-    monkeypatch.setattr("shardkv.util.backoff.IDLE_BATCH_CHUNKS", 1)
+    monkeypatch.setattr("shardkv.server.transfer_throttle.IDLE_BATCH_CHUNKS", 1)
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
 
     async def main() -> None:
@@ -123,6 +125,8 @@ def test_shards_can_move_off_a_group_with_full_disks() -> None:
         await asyncio.sleep(5.0)
         config = (await admin.newest()).config
         fill_disks(cluster, placement[TWO])
+        for node in placement[TWO]:
+            report_free_bytes(cluster, node, FREE_BYTES_MIN)
         comes, goes = config.shards_of(ONE)[0], config.shards_of(TWO)
         await admin.move(comes, TWO)  # by an operator who is unaware of the full disks
         await asyncio.sleep(2.0)

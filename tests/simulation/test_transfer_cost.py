@@ -19,9 +19,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol import command_codec, migration
 from shardkv.routing import SlotRouting
+from shardkv.server.transfer_throttle import IDLE_BATCH_CHUNKS
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.util.backoff import IDLE_BATCH_CHUNKS
 from simulator.cluster import SimCluster
 from simulator.store_invariants import WatchedMachine
 from tests.simulation.test_cost import Calls
@@ -93,7 +93,7 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return await stage(driver, pull, batch)
 
     monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", SMALL_CHUNK_BYTES)
-    monkeypatch.setattr("shardkv.util.backoff.SAMPLE_SECONDS", 0.02)
+    monkeypatch.setattr("shardkv.server.move_budget.SAMPLE_SECONDS", 0.02)
     monkeypatch.setattr(MigrationDriver, "_stage", recorded)
     return lengths
 

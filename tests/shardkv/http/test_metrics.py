@@ -100,6 +100,8 @@ def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     moved = found["shardkv_migration_received_bytes_total"][0][1]
     moved += found["shardkv_migration_sent_bytes_total"][0][1]
     assert moved > 0, "shard 0 migrated between the two groups"
+    assert found["shardkv_move_budget_spent_seconds_total"][0][1] > 0
+    assert len(found["shardkv_move_budget_paused_seconds_total"]) == 1
     reads = {(s["group"], s["result"]): n for s, n in found["shardkv_raft_log_reads_total"]}
     assert reads["1", "hit"] > 0 and reads["1", "miss"] == 0
     assert {s["group"] for s, _ in found["shardkv_proposals_waiting"]} == {"1", "2"}

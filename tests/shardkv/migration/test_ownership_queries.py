@@ -31,8 +31,8 @@ from shardkv.protocol.migration import (
 )
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed
 from shardkv.server.group import IncomingShardWaiters
+from shardkv.server.transfer_throttle import TransferThrottle
 from shardkv.statemachine.phases import Phase
-from shardkv.util.backoff import TransferThrottle
 from tests.support.stores import S0, A, B, C, Group, History, configure, group_info
 
 N2 = ConfigNumber(2)
@@ -117,7 +117,7 @@ class CopySource:
         feed = ConfigFeed(self, Random(1))
         feed.start()
         await asyncio.sleep(0.01)
-        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int))  # type: ignore[arg-type]
+        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int, float))  # type: ignore[arg-type]
         found = [await migration._applied_config_of(gid) for _ in range(times)]
         await migration.close()
         await feed.close()
@@ -127,7 +127,7 @@ class CopySource:
         """Lead until the shard is dropped, or for 10 s."""
         feed = ConfigFeed(self, Random(1))
         feed.start()
-        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int))  # type: ignore[arg-type]
+        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int, float))  # type: ignore[arg-type]
         for _ in range(1000):
             await asyncio.sleep(0.01)
             if self.is_dropped:

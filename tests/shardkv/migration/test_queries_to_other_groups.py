@@ -13,13 +13,15 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.migration.driver import MigrationDriver
+from shardkv.limits import COPIES_MAX
+from shardkv.migration.driver import MigrationDriver, _UnresponsiveGroup
+from shardkv.migration.plan import Pull
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, Restart
+from shardkv.server.transfer_throttle import TransferThrottle
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
-from shardkv.types import CopyId, Generation
-from shardkv.util.backoff import TransferThrottle
+from shardkv.types import NO_COPY, CopyId, Generation
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
@@ -60,7 +62,7 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
         gid=1,
         machine=machine,
         rsm=SimpleNamespace(is_leader=leads, listen=id),
-        has_disk_space=lambda: True,
+        should_pull_shards=True,
         incoming=SimpleNamespace(hold=id, release=id, release_all=lambda: None),
     )
     feed = SimpleNamespace(
@@ -72,8 +74,25 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
         members=lambda gid: (DEAD, ALIVE, LEADS),
     )
     return MigrationDriver(
-        cast(Any, server), cast(Any, feed), cast(Any, members), Random(1), TransferThrottle(int)
+        cast(Any, server),
+        cast(Any, feed),
+        cast(Any, members),
+        Random(1),
+        TransferThrottle(int, float),
     )
+
+
+@pytest.mark.parametrize(("started", "probed"), [(COPIES_MAX - 1, 8), (COPIES_MAX, COPIES_MAX)])
+def test_probes_start_no_transfers_beyond_the_limit(started: int, probed: int) -> None:
+    pulls = [
+        Pull(ShardId(at), NUMBER, GroupId(2), CopyId(7) if at < started else NO_COPY, b"")
+        for at in range(8)
+    ]
+    source, shards = _UnresponsiveGroup(Random(1)), []
+    for _ in range(2 * probed):
+        source.last_shard = source.choose_probe(pulls).shard
+        shards.append(source.last_shard)
+    assert shards == [*range(probed)] * 2
 
 
 def test_queries_to_a_down_group_do_not_scale_with_shard_count() -> None:

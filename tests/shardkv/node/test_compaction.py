@@ -12,7 +12,12 @@ from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.errors import StorageFailed
 from shardkv.limits import MIB
 from shardkv.node.compaction import Compactor
-from shardkv.node.compaction_policy import CHECK_SECONDS, COMPACTION_SHARE, SURVEY_SHARE
+from shardkv.node.compaction_policy import (
+    CHECK_SECONDS,
+    COMPACTION_SHARE,
+    POSTPONE_SECONDS_MAX,
+    SURVEY_SHARE,
+)
 
 PIECE = 16 * MIB
 MINUTE, HOUR, DAY = 60, 3600, 24 * 3600
@@ -27,7 +32,7 @@ class ModelSpace:
         self.flushes = self.surveys = self.trims = 0
         self.compacted: list[int] = []
         self.survey_seconds = 0.0
-        self.overestimates = self.is_full = False
+        self.overestimates = self.is_full = self.is_moving = False
         self.error: Exception | None = None
 
     def delete(self, piece: int, size: int) -> None:
@@ -80,7 +85,7 @@ def scenario(test: Callable[[ModelSpace, Compactor], Awaitable[None]]) -> Callab
         async def measure() -> int:
             return sum(space.sizes)
 
-        compactor = Compactor({"data": space}, trim_logs, nothing, measure)
+        compactor = Compactor({"data": space}, trim_logs, nothing, measure, lambda: space.is_moving)
         compactor.start()
         await test(space, compactor)
         await compactor.close()
@@ -123,6 +128,30 @@ async def test_nothing_is_written_to_a_full_disk_until_it_has_space_again(
     await asyncio.sleep(MINUTE)
     assert space.trims and space.compacted == [3]
     assert not compactor.databases["data"].deferred
+
+
+@scenario
+async def test_a_move_postpones_compaction_until_it_ends(space: ModelSpace, _: Compactor) -> None:
+    space.is_moving = True
+    space.delete(3, PIECE)
+    await asyncio.sleep(MINUTE)
+    assert space.compacted == []
+    space.is_moving = False
+    await asyncio.sleep(MINUTE)
+    assert space.compacted == [3]
+
+
+@scenario
+async def test_a_long_move_postpones_each_compaction_for_a_limited_time(
+    space: ModelSpace, _: Compactor
+) -> None:
+    space.is_moving = True
+    for piece in (3, 4):
+        space.delete(piece, PIECE)
+        await asyncio.sleep(POSTPONE_SECONDS_MAX - MINUTE)
+        assert piece not in space.compacted
+        await asyncio.sleep(MINUTE + 2 * CHECK_SECONDS)
+        assert piece in space.compacted
 
 
 @scenario

@@ -27,7 +27,6 @@ from shardkv.server.group import IncomingShardWaiters
 from shardkv.server.transfer_source import TransferProgress, TransferSource
 from shardkv.statemachine.phases import Phase
 from shardkv.types import NO_COPY, CopyId
-from shardkv.util.backoff import TransferThrottle
 from tests.support.stores import S0, S1, A, B, Group, configures, put
 
 T = TypeVar("T")
@@ -216,37 +215,6 @@ def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.Mon
     told(story)
 
 
-def test_transfers_are_throttled_only_under_client_load() -> None:
-    async def main() -> None:
-        answered = 0
-        pace = TransferThrottle(lambda: answered)
-        assert (pace.pause_after_commit(5.0), pace.charge_read(0.01)) == (0.0, 0.0)
-        await asyncio.sleep(60)
-        answered += 10  # the first sample cannot tell recent load from load over the minute
-        assert pace.pause_after_commit(0.02) == pytest.approx(0.02)
-        await asyncio.sleep(0.25)
-        answered += 1000
-        assert pace.pause_after_commit(0.0) == 0.0
-        assert pace.pause_after_commit(0.005) == pytest.approx(0.00625), (
-            "on calm disks, the pause is about as long as the commit"
-        )
-        assert pace.pause_after_commit(0.04) == pytest.approx(0.12), "busy disks get a longer pause"
-        assert pace.pause_after_commit(5.0) == 0.5
-        assert pace.charge_read(0.01) == pytest.approx(0.05), (
-            "transfers may use a fifth of the time"
-        )
-        assert pace.charge_read(0.01) == pytest.approx(0.1), "all transfers share that budget"
-        assert pace.charge_read(900.0) == 0.5, "the pause must stay below the requester's timeout"
-        await asyncio.sleep(60)
-        assert (pace.pause_after_commit(5.0), pace.charge_read(0.01), answered) == (
-            0.0,
-            0.0,
-            1010,
-        ), "no pause may carry over"
-
-    run(main())
-
-
 # Throttling writers
 
 
@@ -395,25 +363,3 @@ def test_progress_meter_reports_transfer_phase_and_rate() -> None:
         assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "the transfer has stalled"
 
     told(story)
-
-
-def test_chunks_are_batched_only_while_the_node_is_idle_and_commits_quickly() -> None:
-    async def main() -> None:
-        answered = followed = 0
-        pace = TransferThrottle(lambda: answered, lambda: followed)
-
-        async def batch_chunks() -> int:
-            await asyncio.sleep(1.0)
-            return pace.batch_chunks
-
-        assert await batch_chunks() == 1, "the speed of the link is not known yet"
-        pace.record_commit(1, 0.01)
-        assert await batch_chunks() == 4
-        answered += 1
-        assert [await batch_chunks(), await batch_chunks()] == [1, 4]
-        followed += 1
-        assert [await batch_chunks(), await batch_chunks()] == [1, 4]
-        pace.record_commit(4, 0.3)
-        assert await batch_chunks() == 1
-
-    run(main())

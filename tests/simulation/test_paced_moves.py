@@ -1,0 +1,493 @@
+"""Tests that optional moves share one budget per node, and that nothing urgent waits for it.
+
+Work takes no virtual time, so the budget is charged for bytes alone. The tests make bytes expensive
+enough for a few hundred kilobytes to take seconds.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Any
+
+import pytest
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from raft.core.config import RaftConfig
+from raft.disk.records import ReplicaRecord
+from raft.host.host import BUSY_GARBAGE_ROWS, GARBAGE_ROWS_MAX, CompactionConfig
+from raft.host.replica import Replica
+from raft.types import GroupId, NodeId, ReplicaId
+from shardctrler.client import ControllerClient
+from shardctrler.types import ShardId
+from shardkv.client.clerk import Clerk
+from shardkv.limits import MIB
+from shardkv.migration.reserve import FREE_BYTES_MIN
+from shardkv.protocol.admin import Beat, FullBeat, Nothing, Utilization, rpc_handler
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Freeze, cursor_counter
+from shardkv.protocol.placement import BEAT_3, StorageBeat, Volume
+from shardkv.routing import SlotRouting
+from shardkv.server.move_budget import PAUSE_SECONDS_MAX, SHARE
+from shardkv.server.service import StoreService
+from shardkv.server.transfer_throttle import TransferThrottle
+from shardkv.statemachine.phases import Phase
+from simulator.cluster import SimCluster
+
+pytestmark = pytest.mark.slow
+
+CONTROLLER, ONE, TWO, THREE, FOUR = (GroupId(gid) for gid in range(5))
+OLD, NEW, OTHER = ["n1", "n2", "n3"], ["n4", "n5", "n6"], ["n7", "n8", "n9"]
+BUSY_BYTES_PER_SECOND = 40_000
+CHUNK_BYTES = 4_000
+VALUE = bytes(1_000)
+
+
+@pytest.fixture(autouse=True)
+def expensive_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / BUSY_BYTES_PER_SECOND)
+    monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", CHUNK_BYTES)
+
+
+class World:
+    """A cluster in which group 1 starts with all shards."""
+
+    cluster: SimCluster
+    clerk: Clerk
+    admin: ControllerClient
+
+    async def start(
+        self, groups: Sequence[list[str]], *, nshards: int = 2, keys: int = 40, **options: Any
+    ) -> None:
+        """Start groups 1, 2, ... on these nodes, and write `keys` values to each shard."""
+        placement = {CONTROLLER: OLD} | {GroupId(at): one for at, one in enumerate(groups, 1)}
+        nodes = options.pop("nodes", len({node for group in groups for node in group}))
+        self.cluster = SimCluster(
+            Chance("paced"), nodes=nodes, groups=len(groups), nshards=nshards, placement=placement,
+            **options,
+        )  # fmt: skip
+        await self.cluster.start()
+        self.clerk, self.admin = self.cluster.client()
+        await self.admin.join([self.cluster.joining(ONE)])
+        rows = [self.key(shard, at) for shard in range(nshards) for at in range(keys)]
+        await asyncio.gather(*[self.clerk.put(key, VALUE) for key in rows])
+        await asyncio.sleep(2.0)
+
+    def key(self, shard: int, number: int = 0) -> bytes:
+        routing = SlotRouting(self.cluster.nshards)
+        tag = next(tag for tag in map(b"{%d}".__mod__, count()) if routing(tag) == shard)
+        return b"%s%05d" % (tag, number)
+
+    def service(self, node: str) -> StoreService:
+        assembly = self.cluster.nodes[node].assembly
+        assert assembly is not None
+        return assembly.service
+
+    def throttle(self, node: str) -> TransferThrottle:
+        return self.service(node).throttle
+
+    def paused_seconds(self) -> float:
+        running = [name for name, node in self.cluster.nodes.items() if node.assembly is not None]
+        return sum(self.throttle(name).paused_seconds for name in running)
+
+    def leader(self, gid: GroupId) -> Replica:
+        node = self.cluster.leader(gid)
+        assert node is not None and node.host is not None
+        return node.host.replicas[gid]
+
+    def phase(self, gid: GroupId, shard: int) -> Phase:
+        return self.cluster.machines(gid)[0].record(ShardId(shard)).phase
+
+    async def join(self, *gids: GroupId) -> dict[GroupId, Sequence[ShardId]]:
+        await self.admin.join([self.cluster.joining(gid) for gid in gids])
+        config = (await self.admin.newest()).config
+        return {gid: config.shards_of(gid) for gid in gids}
+
+    async def settled(self, seconds: float = 120.0) -> None:
+        number = (await self.admin.newest()).config.number
+        await until(lambda: self.cluster.is_stable_at(number), seconds)
+
+    @asynccontextmanager
+    async def writing(self, *shards: int, value: bytes = b"v") -> AsyncIterator[None]:
+        """Write to each shard 25 times per second. No write may take as long as a pause."""
+
+        async def write(key: bytes) -> None:
+            while True:
+                await self.clerk.put(key, value, timeout=0.9 * PAUSE_SECONDS_MAX)
+                await asyncio.sleep(0.04)
+
+        async with asyncio.TaskGroup() as tasks:
+            writers = [tasks.create_task(write(self.key(shard, 99_999))) for shard in shards]
+            await asyncio.sleep(1.0)
+            yield
+            for writer in writers:
+                writer.cancel()
+
+
+async def until(condition: Callable[[], object], seconds: float = 120.0) -> None:
+    async with asyncio.timeout(seconds):
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
+            await asyncio.sleep(0.01)
+
+
+def play(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+    async def main() -> None:
+        world = World()
+        await story(world)
+        world.cluster.observer.finish()
+
+    run(main(), seed="paced")
+
+
+def pretend_busy(monkeypatch: pytest.MonkeyPatch, nodes: Sequence[StoreService]) -> None:
+    """Give nodes a client load that does not depend on the shards that they serve."""
+    for service in nodes:
+        operations = count(1_000_000, 1_000)
+        monkeypatch.setattr(service.throttle, "_client_operations", operations.__next__)
+
+
+# Shard migrations
+
+
+def test_an_idle_cluster_never_pauses() -> None:
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW, NEW], nshards=6)
+        await world.join(TWO, THREE)
+        await world.settled()
+        assert world.paused_seconds() == 0
+
+    play(story)
+
+
+def test_a_source_has_one_budget_for_all_destinations() -> None:
+    """The destinations are idle, so each node's groups pull several shards at once."""
+
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW, NEW, OTHER], nshards=16, keys=30)
+        async with world.writing(0):
+            await world.join(TWO, THREE, FOUR)
+            await asyncio.sleep(1.0)
+            before = [world.service(node).sent_shard_bytes for node in OLD]
+            await asyncio.sleep(3.0)
+            sent = [world.service(n).sent_shard_bytes - before[at] for at, n in enumerate(OLD)]
+        assert 0.7 < max(sent) / (3 * BUSY_BYTES_PER_SECOND) < 1.2, sent
+
+    play(story)
+
+
+def test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW, NEW[::-1], NEW], nshards=4, keys=100)
+        pretend_busy(monkeypatch, [world.service(node) for node in NEW])
+        await asyncio.sleep(1.0)
+        await world.join(TWO, THREE, FOUR)
+        await asyncio.sleep(4.0)
+        received = sum(world.throttle(node).received.charged_bytes for node in NEW)
+        assert world.cluster.leader(TWO) is not world.cluster.leader(THREE)
+        assert 0.7 < received / (4 * BUSY_BYTES_PER_SECOND) < 1.2
+        assert all(world.throttle(node).paused_seconds == 0 for node in OLD)
+
+    play(story)
+
+
+def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW], keys=0)
+        async with world.writing(0):
+            busy = [world.throttle(node).is_busy for node in OLD + NEW]
+        assert busy == [True] * 3 + [False] * 3
+
+    play(story)
+
+
+def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each node is a source and a destination at once, and has a single pull to give away."""
+    monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
+
+    async def story(world: World) -> None:
+        await world.start([OLD, OLD, OLD], nshards=6, keys=10)
+        async with world.writing(0, 5):
+            await world.join(TWO, THREE)
+            for shard, gid in enumerate((await world.admin.newest()).config.shards):
+                await world.admin.move(ShardId(shard), GroupId(gid % 3 + 1))
+            await world.settled()
+        assert world.paused_seconds() > 0
+
+    play(story)
+
+
+def test_a_dead_source_holds_up_no_other_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Groups 3 and 4 are led by the same node, and the pulls from group 2 time out."""
+    monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
+
+    async def story(world: World) -> None:
+        await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5)
+        await world.join(TWO)
+        await world.settled()
+        pretend_busy(monkeypatch, [world.service(node) for node in NEW])
+        before = (await world.admin.newest()).config.shards
+        for node in OTHER:
+            world.cluster.nodes[node].pause()
+        moved = await world.join(THREE, FOUR)
+        assert world.cluster.leader(THREE) is world.cluster.leader(FOUR)
+        ((gid, shard),) = [(g, s) for g in moved for s in moved[g] if before[s] == ONE]
+        await until(lambda: world.phase(gid, shard) is Phase.SERVING, seconds=0.9)
+
+    play(story)
+
+
+def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every pause is as long as it can be, and `writing` fails if a write waits for one."""
+    monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
+
+    async def story(world: World) -> None:
+        await world.start([OLD, OLD], nshards=4, keys=5)
+        async with world.writing(0, 1, 2, 3, value=VALUE):
+            await world.join(TWO)
+            await world.settled()
+        assert world.paused_seconds() > 4 * PAUSE_SECONDS_MAX
+
+    play(story)
+
+
+@pytest.mark.parametrize("stays_low", [False, True], ids=["enough space", "low space"])
+def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_space(
+    monkeypatch: pytest.MonkeyPatch, stays_low: bool
+) -> None:
+    """The source freezes the shard as it does after the last restart."""
+
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW])
+        pretend_busy(monkeypatch, [world.service(node) for node in OLD + NEW])
+        set_low_space(world, NEW, True)
+        ((shard,),) = (await world.join(TWO)).values()
+        await asyncio.sleep(1.5)
+        source = next(server for server in world.cluster.servers(ONE) if server.rsm.is_leader)
+        record = source.machine.record(shard)
+        await source.rsm.submit(encode(Freeze(shard, record.number, record.copy_id)))
+        paused = world.paused_seconds()
+        set_low_space(world, NEW, stays_low)
+        await world.settled(seconds=3.0)
+        assert world.paused_seconds() == paused
+
+    play(story)
+
+
+def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At the paced rate, the writes would overflow the change log during every scan."""
+    monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 80)
+    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 80)
+    monkeypatch.setattr("shardkv.server.transfer_source.PACED_CHANGES_MAX", 10)
+
+    async def story(world: World) -> None:
+        await world.start([OLD, OLD], keys=150)
+        async with world.writing(0, 1):
+            ((shard,),) = (await world.join(TWO)).values()
+            source = world.cluster.machines(ONE)[0]
+            await until(lambda: source.record(shard).restarts or not source.serves(shard))
+            assert source.record(shard).restarts == 0
+            await world.settled()
+        assert world.paused_seconds() > 0
+
+    play(story)
+
+
+@pytest.mark.parametrize(("writes", "rows"), [((0, 1), BUSY_GARBAGE_ROWS), ((), GARBAGE_ROWS_MAX)])
+def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
+    monkeypatch: pytest.MonkeyPatch, writes: tuple[int, ...], rows: int
+) -> None:
+    batches: list[int] = []
+    collect = Replica.collect_garbage
+
+    def recorded(replica: Replica, rows_max: int) -> bool:
+        if has_deleted := collect(replica, rows_max):
+            batches.append(rows_max)
+        return has_deleted
+
+    monkeypatch.setattr(Replica, "collect_garbage", recorded)
+
+    async def story(world: World) -> None:
+        await world.start([OLD, OLD], keys=10)
+        async with world.writing(*writes):
+            await world.join(TWO)
+            await world.settled()
+            await asyncio.sleep(2.0)
+        assert set(batches) == {rows} and len(batches) >= len(OLD)
+
+    play(story)
+
+
+# Replica moves
+
+
+async def start_replica_move(world: World, *, replaces: bool, log_bytes_max: int = MIB) -> None:
+    """Start to add n4 to group 1, in place of n3 or in addition. It needs a snapshot of 200 kB."""
+    compaction = CompactionConfig(
+        log_entries_max=20, keep_entries=2, snapshot_log_bytes_max=log_bytes_max
+    )
+    raft = RaftConfig(snapshot_chunk_bytes_max=CHUNK_BYTES)
+    await world.start([OLD], keys=100, nodes=4, raft=raft, compaction=compaction)
+    async with world.writing(0):
+        await asyncio.sleep(1.0)
+    cluster, leader = world.cluster, world.leader(ONE)
+    membership = leader.core.membership
+    remove = [voter.id for voter in membership.voters if voter.node == "n3" and replaces]
+    add = [(NodeId("n4"), str(cluster.nodes["n4"].address))]
+    cluster.nodes["n1"].context.run(lambda: leader.change_members(add=add, remove=remove))
+    record = ReplicaRecord(ONE, cluster.uuids[ONE], ReplicaId(membership.next_id), 1)
+    await cluster.nodes["n4"].create_replica(record)
+
+
+def has_joined(world: World) -> bool:
+    return "n4" in [voter.node for voter in world.cluster.voters(ONE)]
+
+
+def test_the_snapshot_for_a_moved_replica_is_paced() -> None:
+    async def story(world: World) -> None:
+        await start_replica_move(world, replaces=True)
+        async with world.writing(0):
+            await until(lambda: has_joined(world))
+        assert world.paused_seconds() == pytest.approx(200_000 / BUSY_BYTES_PER_SECOND, rel=0.25)
+
+    play(story)
+
+
+def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
+    async def story(world: World) -> None:
+        await start_replica_move(world, replaces=False)
+        async with world.writing(0):
+            await until(lambda: has_joined(world))
+        assert world.throttle("n1").budget.spent_seconds > 0
+        assert world.paused_seconds() == 0
+
+    play(story)
+
+
+def test_a_replica_move_becomes_a_repair_when_a_voter_dies() -> None:
+    async def story(world: World) -> None:
+        await start_replica_move(world, replaces=True)
+        async with world.writing(0):
+            world.cluster.nodes["n3"].kill()
+            await until(lambda: has_joined(world))
+        assert 0 < world.paused_seconds() < 0.6 * 200_000 / BUSY_BYTES_PER_SECOND
+
+    play(story)
+
+
+def test_pacing_does_not_make_a_snapshot_start_over() -> None:
+    """At the paced rate, the log that the snapshot retains would exceed its limit."""
+
+    async def story(world: World) -> None:
+        await start_replica_move(world, replaces=True, log_bytes_max=60_000)
+        transfers = world.leader(ONE).transfers
+        async with world.writing(0, value=VALUE):
+            await until(lambda: has_joined(world) or transfers.abort_count)
+        assert has_joined(world) and world.paused_seconds() > 0
+
+    play(story)
+
+
+# Low disk space
+
+
+def set_low_space(world: World, nodes: Sequence[str], is_low: bool) -> None:
+    for node in nodes:
+        world.cluster.nodes[node].disk_space.has_disk_space = not is_low
+
+
+def staged(world: World, shard: ShardId) -> list[bytes]:
+    """Return how far each replica of group 2 has got with a shard."""
+    return [machine.record(shard).cursor for machine in world.cluster.machines(TWO)]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("full", [["n4"], ["n6"], NEW], ids=["leader", "follower", "all"])
+@pytest.mark.parametrize("stage", ["rows", "changes"])
+def test_a_group_stops_pulling_while_any_member_is_low_on_space(
+    monkeypatch: pytest.MonkeyPatch, full: list[str], stage: str
+) -> None:
+    """The source serves the shard meanwhile, and the transfer continues when space returns."""
+    monkeypatch.setattr("shardkv.server.transfer_source.FREEZE_BYTES", 2 * len(VALUE))
+
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW], keys=60)
+        async with world.writing(0, 1):
+            ((shard,),) = (await world.join(TWO)).values()
+            await until(lambda: all(staged(world, shard)))
+            await asyncio.gather(*[world.clerk.put(world.key(shard, n), VALUE) for n in range(400)])
+            if stage == "changes":
+                await until(lambda: cursor_counter(staged(world, shard)[0]) is not None)
+            set_low_space(world, full, True)
+            await asyncio.sleep(1.0)
+            cursors = staged(world, shard)
+            await asyncio.sleep(5.0)
+            assert world.cluster.leader(TWO) is world.cluster.nodes["n4"]
+            assert staged(world, shard) == cursors
+            assert world.phase(ONE, shard) is Phase.MOVING
+            assert await world.clerk.get(world.key(shard, 399)) == VALUE
+
+            set_low_space(world, full, False)
+            await world.settled()
+        assert await world.clerk.get(world.key(shard, 399)) == VALUE
+
+    play(story)
+
+
+def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW], keys=5)
+        set_low_space(world, ["n6"], True)
+        await asyncio.sleep(1.0)
+        ((shard,),) = (await world.join(TWO)).values()
+        await asyncio.sleep(2.0)
+        assert world.phase(TWO, shard) is Phase.ARRIVING
+        world.cluster.nodes["n6"].kill()
+        await world.settled()
+
+    play(story)
+
+
+def report_free_bytes(cluster: SimCluster, node: str, free: int) -> None:
+    """Let a node without self-healing answer heartbeats with this much free space."""
+
+    async def answer(_: Nothing) -> StorageBeat:
+        full = FullBeat(Beat(node, 1, 1, 0, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 990)
+        return StorageBeat(full, Volume("", free, 100 * free, 5 * free), (), ())
+
+    transport = cluster.nodes[node].transport
+    assert transport is not None
+    transport.serve(BEAT_3, rpc_handler(Nothing, answer))
+
+
+@pytest.mark.parametrize(
+    ("free", "continues"),
+    [(FREE_BYTES_MIN, True), (FREE_BYTES_MIN - 1, False), (None, False)],
+    ids=["enough", "too little", "an older version"],
+)
+def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_reserve(
+    free: int | None, continues: bool
+) -> None:
+    async def story(world: World) -> None:
+        await world.start([OLD, NEW], keys=5)
+        set_low_space(world, ["n4", "n6"], True)
+        report_free_bytes(world.cluster, "n4", FREE_BYTES_MIN)
+        if free is not None:
+            report_free_bytes(world.cluster, "n6", free)
+        await asyncio.sleep(1.0)
+        ((shard,),) = (await world.join(TWO)).values()
+        await asyncio.sleep(3.0)
+        assert not any(staged(world, shard)), "nothing waits for this configuration to finish"
+
+        await world.admin.move(shard, ONE)
+        if continues:
+            await world.settled()
+        else:
+            await asyncio.sleep(5.0)
+            assert not any(staged(world, shard))
+            assert world.phase(ONE, shard) is Phase.MOVING
+        assert await world.clerk.get(world.key(shard)) == VALUE
+
+    play(story)
