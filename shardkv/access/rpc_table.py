@@ -143,6 +143,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     placement.BEAT_3: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    placement.CHECK_DRAIN_MOVE: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     placement.CHECK_PEERS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     placement.PING: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT_NODES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),

@@ -2,7 +2,7 @@
 
 Self-healing continues a drain whose command has died. The command also moves replicas itself, so
 that it works while self-healing is disabled or runs on a node of an older release. `drain_steps.py`
-decides each step.
+decides each step, and the healer checks each target against its preconditions.
 """
 
 import asyncio
@@ -32,10 +32,19 @@ from shardkv.admin.operator import (
     Operator,
     ProgressReporter,
 )
-from shardkv.admin.replica_moves import MemberChange, Refuse, ReplicaMoveStep, groups_of, groups_on
+from shardkv.admin.replica_moves import (
+    BeginChange,
+    MemberChange,
+    Refuse,
+    ReplicaMoveStep,
+    groups_of,
+    groups_on,
+)
 from shardkv.admin.replica_placement import place_of
+from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.errors import Unfinished
 from shardkv.protocol.admin import Statuses, leader_of
+from shardkv.protocol.placement import CHECK_DRAIN_MOVE, DrainMove, DrainMoveResult
 
 CONTROLLER_SECONDS: Final = 10.0
 """The timeout of one request to the controller."""
@@ -44,6 +53,10 @@ ELECTION_SECONDS: Final = 5.0
 MISSING_REPLICA_SECONDS: Final = 5.0
 """How long a learner may lack its replica before the drain removes it."""
 WAIT_SECONDS: Final = 0.2
+CHECK_SECONDS: Final = 4.0
+"""The timeout for the healer's check of a move, which includes a test of the network."""
+OBJECTION_SECONDS: Final = 15.0
+"""How long a running drain asks again about rejected targets, which may just have restarted."""
 
 
 class Drain:
@@ -73,6 +86,8 @@ class Drain:
         self._operator = Operator(transport, {})
         self._missing_since: dict[AwaitingReplicas, float] = {}
         self._moves = _MoveLog(self._nodes)
+        self._objections: dict[tuple[int, str], str] = {}
+        self._blocked_since: float | None = None
 
     async def describe_plan(self) -> list[str]:
         """Describe what `run` would do, without changing anything.
@@ -125,10 +140,25 @@ class Drain:
             check_registered(directory, self._nodes)
             moves = planned_moves(self._nodes, cluster)
             if not isinstance(moves, Refuse):
-                return moves, cluster
-            if not moves.busy or self._clock() >= until:
+                if not any([await self._is_rejected(move, cluster.seen) for move in moves]):
+                    return moves, cluster
+            elif not moves.busy or self._clock() >= until:
                 raise self._refusal_error(moves, cluster)
             await asyncio.sleep(WAIT_SECONDS)
+
+    async def _is_rejected(self, move: MemberChange, seen: Statuses) -> bool:
+        """Ask the healer about a move, and note its objection. An older version has none."""
+        (source,), (target,) = move.departing, move.arriving
+        leader = leader_of(CONTROLLER, seen)
+        if leader is None or seen.get(target) is None or (move.gid, target) in self._objections:
+            return False
+        result = await try_call(
+            self._transport, self._operator.nodes[leader[0]], CHECK_DRAIN_MOVE, DrainMoveResult,
+            DrainMove(move.gid, source, target), seconds=CHECK_SECONDS,
+        )  # fmt: skip
+        if result is not None and result.objection:
+            self._objections[move.gid, target] = result.objection
+        return (move.gid, target) in self._objections
 
     def _draining_states(self, directory: Directory) -> dict[str, NodeState]:
         check_registered(directory, self._nodes)
@@ -148,11 +178,22 @@ class Drain:
         match step:
             case Complete():
                 return None if await self._mark_drained(directory) else ""
+            case Refuse(reason) if self._may_ask_again():
+                self._objections.clear()
+                self._reporter.report_wait(reason)
+                return reason
             case Refuse():
                 raise self._refusal_error(step, cluster)
             case Wait(reason):
                 self._reporter.report_wait(reason)
                 return reason
+            case BeginChange(gid, _, add, remove):
+                group = leader_of(gid, cluster.seen)
+                assert group is not None, "the step must come from a leader's status"
+                sources = tuple(one.node for one in group[1].voters if one.replica in remove)
+                if await self._is_rejected(MemberChange(gid, add, sources), cluster.seen):
+                    return self._objections[gid, add[0]]
+                self._blocked_since = None
         self._reporter.report_step(step)
         try:
             return await self._operator.try_step(step, cluster.seen)
@@ -160,6 +201,11 @@ class Drain:
         except MembersRefused as error:
             self._reporter.report_wait(str(error))
             return str(error)
+
+    def _may_ask_again(self) -> bool:
+        if self._blocked_since is None:
+            self._blocked_since = self._clock()
+        return bool(self._objections) and self._clock() - self._blocked_since < OBJECTION_SECONDS
 
     def _apply_grace_period(self, step: ReplicaMoveStep | AwaitingReplicas) -> ReplicaMoveStep:
         if not isinstance(step, AwaitingReplicas):
@@ -205,6 +251,7 @@ class Drain:
             {node: place_of(beat.location, beat.work.machine) for node, beat in beats.items()},
             full=[node for node, beat in beats.items() if not beat.beat.has_disk_space],
             dead=dead,
+            objections=dict(self._objections),
         )
 
 

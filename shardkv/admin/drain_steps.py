@@ -38,6 +38,8 @@ class Observation(NamedTuple):
     """Nodes whose free disk space is below the watermark."""
     dead: Collection[str] = ()
     """Nodes that the healer has declared dead. Other unresponsive nodes may just be restarting."""
+    objections: Mapping[tuple[int, str], str] = MappingProxyType({})
+    """Why a group's replica must not move to a node, according to the healer's preconditions."""
 
 
 class AwaitingReplicas(NamedTuple):
@@ -212,7 +214,9 @@ def _choose_target(
     eligible = [
         node
         for node in others
-        if _is_eligible(node, nodes, cluster) and not _has_superseded_replica(node, gid, cluster)
+        if _is_eligible(node, nodes, cluster)
+        and not _has_superseded_replica(node, gid, cluster)
+        and (gid, node) not in cluster.objections
     ]
     if not eligible:
         return _no_target_refusal(source, gid, others, nodes, cluster)
@@ -241,6 +245,8 @@ def _no_target_refusal(
             reasons.append(f"{node} is dead")
         elif node in cluster.full:
             reasons.append(f"the disk of {node} is full")
+        elif (gid, node) in cluster.objections:
+            reasons.append(cluster.objections[gid, node])
         else:
             reasons.append(f"{node} needs `shardkv ctl retire {gid} {node} --cluster ID`")
     why = ", ".join(reasons) or "every other node already holds one"

@@ -4,16 +4,19 @@ Replicas on draining nodes move to active nodes, one at a time, after lost repli
 replaced. A drain therefore finishes even if the command that started it has died.
 """
 
+from dataclasses import replace
 from functools import partial
 
+from shardctrler.node_states import NodeState
 from shardkv.admin.replica_placement import (
     added_closeness,
 )
-from shardkv.healing.cluster_view import GroupView
+from shardkv.healing.cluster_view import ClusterView, GroupView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.preconditions import first_allowed
 from shardkv.healing.step_types import AbortChange, MoveReplica
 from shardkv.protocol.admin import MemberStatus
+from shardkv.protocol.placement import DrainMove
 from shardkv.util.text import group_name, with_verb
 
 
@@ -67,6 +70,24 @@ def _drain_move(
         f"{group_name(group.gid)} cannot move its replica off the draining node {source.node}: "
         f"{why}"
     )
+    return None
+
+
+def proposed_drain_move(
+    view: ClusterView, policy: HealPolicy, move: DrainMove
+) -> tuple[PlanningContext, MoveReplica] | None:
+    """Return a move of `ctl drain` as a step, or None if the view does not have the replica.
+
+    The source counts as draining, because the command checks its plan before it records that.
+    """
+    nodes = [
+        n._replace(state=NodeState.DRAINING) if n.node == move.source else n for n in view.nodes
+    ]
+    group = view.group(move.gid) or GroupView(move.gid)
+    for member in group.voters:
+        if member.node == move.source:
+            step = MoveReplica(move.gid, group.leader, move.source, member.replica, move.target, "")
+            return PlanningContext(replace(view, nodes=tuple(nodes)), policy), step
     return None
 
 

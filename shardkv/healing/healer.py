@@ -56,6 +56,7 @@ from shardkv.healing.cluster_view import (
 )
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.decision_events import DecisionEvents
+from shardkv.healing.draining import proposed_drain_move
 from shardkv.healing.growth import serving_groups
 from shardkv.healing.heartbeats import (
     BEAT_SECONDS,
@@ -66,9 +67,9 @@ from shardkv.healing.heartbeats import (
     storage_heartbeat,
 )
 from shardkv.healing.observations import ClusterObserver
-from shardkv.healing.peer_links import CHECK_SECONDS, PeerLinks
+from shardkv.healing.peer_links import CHECK_SECONDS, LinkBroken, PeerLinks
 from shardkv.healing.planner import Plan
-from shardkv.healing.preconditions import required_links
+from shardkv.healing.preconditions import objections, required_links
 from shardkv.healing.shard_samples import ShardSamples, measure_shards
 from shardkv.healing.state_updates import state_updates
 from shardkv.healing.step_types import (
@@ -91,6 +92,7 @@ from shardkv.protocol.admin import (
     rpc_handler,
 )
 from shardkv.protocol.monitoring import ACTIVITY, Activity
+from shardkv.protocol.placement import CHECK_DRAIN_MOVE, DrainMove, DrainMoveResult
 
 log = logging.getLogger("shardkv.healing")
 
@@ -159,6 +161,7 @@ class Healer:
         transport.serve(HEALTH, rpc_handler(Nothing, self._handle_health))
         transport.serve(BALANCE, rpc_handler(Nothing, self._handle_balance))
         transport.serve(ACTIVITY, rpc_handler(Nothing, self._handle_activity))
+        transport.serve(CHECK_DRAIN_MOVE, rpc_handler(DrainMove, self._handle_drain_move))
         transport.serve(SILENT_NODES, rpc_handler(SilentNodes, self._handle_silent_nodes))
 
     def start(self) -> None:
@@ -336,6 +339,22 @@ class Healer:
         if node == self._host.node:
             return Heartbeat.of(storage_heartbeat(self._host, self._own(), self._moving))
         return await fetch_heartbeat(self._transport, node, client)
+
+    async def _handle_drain_move(self, move: DrainMove) -> DrainMoveResult:
+        """Apply the preconditions to a target that `ctl drain` has chosen."""
+        view, proposed = (
+            self._directory(),
+            proposed_drain_move(self._cluster_view, self._policy, move),
+        )
+        if self._observer is None or view is None or proposed is None:
+            return DrainMoveResult("")
+        if found := objections(*proposed):
+            return DrainMoveResult(found[0].reason)
+        try:
+            await self._links.require(required_links(*proposed), view.directory.client_addresses())
+        except LinkBroken as error:
+            return DrainMoveResult(str(error))
+        return DrainMoveResult("")
 
     # Reporting
 

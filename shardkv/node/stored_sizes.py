@@ -27,6 +27,14 @@ each estimate, so a large database needs several queries to renew them all.
 """
 
 
+class _Copy(NamedTuple):
+    """A copy of a shard. An estimate does not outlast a transfer, or a shard's absence."""
+
+    start: bytes
+    end: bytes
+    phase: Phase
+
+
 class _Estimate(NamedTuple):
     size: int
     made_at: float  # loop time in seconds
@@ -44,8 +52,7 @@ class StoredSizes:
         self._machine = machine
         self._rows = rows if isinstance(rows, SizeEstimator) else None
         self._clock = clock
-        # The key is a shard copy's range, so a shard that returns does not inherit its old size.
-        self._estimates: dict[tuple[bytes, bytes], _Estimate] = {}
+        self._estimates: dict[_Copy, _Estimate] = {}
 
     def latest(self) -> dict[int, int]:
         """Return the bytes of each owned, incoming and outgoing shard.
@@ -54,7 +61,7 @@ class StoredSizes:
         """
         machine = self._machine
         ranges = {
-            shard: machine.row_range(ShardId(shard))
+            shard: _Copy(*machine.row_range(ShardId(shard)), record.phase)
             for shard, record in enumerate(machine.status.records)
             if record.phase is not Phase.ABSENT
         }
@@ -65,14 +72,14 @@ class StoredSizes:
         mean = sum(sizes.values()) // len(sizes)
         return {shard: sizes.get(span, mean) for shard, span in ranges.items()}
 
-    def _renew(self, rows: SizeEstimator, ranges: list[tuple[bytes, bytes]]) -> None:
+    def _renew(self, rows: SizeEstimator, ranges: list[_Copy]) -> None:
         """Renew the missing and expired estimates, oldest first, and drop those of other ranges."""
         now, deadline = asyncio.get_running_loop().time(), self._clock() + QUERY_SECONDS_MAX
         known = {span: self._estimates[span] for span in ranges if span in self._estimates}
         ages = {span: now - known[span].made_at if span in known else inf for span in ranges}
         expired = [span for span in ranges if ages[span] >= REFRESH_SECONDS]
         for span in sorted(expired, key=ages.__getitem__, reverse=True):
-            known[span] = _Estimate(rows.size(*span), now)
+            known[span] = _Estimate(rows.size(span.start, span.end), now)
             if self._clock() >= deadline:
                 break
         self._estimates = known

@@ -11,6 +11,8 @@ BEAT_3: Final = "admin.beat3"
 """Like `admin.beat2`, plus the capacity of the node's disk and the size of its shards."""
 CHECK_PEERS: Final = "admin.check_peers"
 """Ask a node which other nodes it can reach at their registered addresses."""
+CHECK_DRAIN_MOVE: Final = "admin.check_drain_move"
+"""Ask the controller's leader whether a move that `ctl drain` has chosen is safe."""
 PING: Final = "peer.ping"
 """A call that both ports answer. The request is `Nothing`, and the reply is `Pong`."""
 
@@ -50,6 +52,20 @@ class PeerCheckResult(NamedTuple):
     """The reply to `CHECK_PEERS`."""
 
     unreachable: tuple[str, ...]  # the nodes that did not respond to `PING` under their name
+
+
+class DrainMove(NamedTuple):
+    """The request of `CHECK_DRAIN_MOVE`."""
+
+    gid: int
+    source: str
+    target: str
+
+
+class DrainMoveResult(NamedTuple):
+    """The reply to `CHECK_DRAIN_MOVE`."""
+
+    objection: str  # "" if the healer has none, or has not observed the replica
 
 
 class Pong(NamedTuple):

@@ -28,6 +28,7 @@ from shardkv.admin.drain import Drain
 from shardkv.admin.operator import ChangeAborted, MembersRefused, Operator, UnknownNode
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, next_step
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.healer import Healer
@@ -550,3 +551,24 @@ def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
         assert all(len(each) >= 3 for each in scene.voters())
 
     play(story, "--------", seed=seed)
+
+
+@either_way
+@pytest.mark.parametrize("fault", ["small disk", "firewall"])
+def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy) -> None:
+    async def story(scene: Scene) -> None:
+        if fault == "small disk":
+            scene.nodes["n4"].space = DiskUsage(10_000_000, 10_000_000)
+        else:
+            scene.cluster.network.cut("n4", "n2")
+        await scene.cordon("n5")
+        await asyncio.sleep(3)
+
+        with pytest.raises(MembersRefused, match=r"(n4 needs|cannot reach).*nothing was changed"):
+            await scene.drain("n3")
+        await scene.uncordon("n5")
+        await scene.drain("n3")
+
+        assert scene.voters() == [["n1", "n2", "n5"]] * 2
+
+    play(story, "-----", policy)

@@ -36,6 +36,7 @@ admin.beat           OPERATE  DEFERRED
 admin.beat2          OPERATE  DEFERRED
 admin.beat3          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
+admin.check_drain_move OPERATE DEFERRED
 admin.check_peers    OPERATE  DEFERRED
 admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited

@@ -36,7 +36,10 @@ def test_every_replica_reports_its_shards_and_the_size_follows_a_move() -> None:
             assert node.stored_bytes(CONTROLLER) == node.stored_bytes(GroupId(99)) == {}
 
         await world.controller.move(ShardId(1), target)
-        await asyncio.sleep(2)
+        for _ in range(2000):  # An estimate that is made during the transfer must not be kept.
+            for node in nodes:
+                node.stored_bytes(target)
+            await asyncio.sleep(0.001)
 
         for node in nodes:
             assert node.stored_bytes(target)[1] == near(100_000)
