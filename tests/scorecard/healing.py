@@ -61,4 +61,14 @@ def rows() -> list[Row]:
                 copies: wishes),
             ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"
                              "test_replication_factor_is_lowered_before_removing_a_voter")),
+        Row("V30", "leaders move between nodes that share a CPU quota",
+            Edit("shardkv.healing.load_meter", "waited - stopped + shared",
+                 "waited - stopped"),
+            ("test",), tests("tests/shardkv/healing/test_load_meter.py::"
+                "test_a_leader_at_its_quota_is_relieved_unless_the_quota_is_shared")),
+        Row("V31", "shards move to a group whose size is unknown",
+            Edit("shardkv.healing.shard_samples", "not reporting.issuperset(view.owners)",
+                 "False"),
+            ("test",), tests("tests/shardkv/healing/test_shard_placement.py::"
+                "test_sizes_count_only_if_every_owner_reports_them_and_a_node_stores_enough")),
     ]  # fmt: skip
