@@ -40,12 +40,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--megabytes", type=int, default=1200)
     parser.add_argument("--value-bytes", type=int, default=50_000)
-    parser.add_argument("--out", default="uneven-data", help="name of the result file")
+    parser.add_argument("--out", help="name of a result file; by default, none is written")
     options = parser.parse_args(arguments)
     with cluster("--nodes", "5", "--groups", "5") as running:
         row = on_the_loop(measure(running, options.megabytes, options.value_bytes))
     print(", ".join(f"{name}: {value:.0f}" for name, value in row.items()))
-    save(options.out, options, rows=[row])
+    if options.out:
+        save(options.out, options, rows=[row])
 
 
 async def measure(running: Running, megabytes: int, value_bytes: int) -> dict[str, Any]:
