@@ -1,15 +1,12 @@
 """Each node's share of the shards, for `status` and the web UI. This module performs no I/O."""
 
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.migration_events import moves_of, newest_replica, unfinished_moves
 from shardkv.protocol.admin import Statuses
 from shardkv.protocol.monitoring import NodeDisk
-
-HELD_PHASES: Final = ("serving", "moving", "parked")
-"""The phases in which a shard counts for a group. A migrating shard counts for its source."""
 
 
 class Share(NamedTuple):
@@ -22,18 +19,26 @@ class Share(NamedTuple):
 def node_shares(view: View | None, seen: Statuses) -> dict[str, Share]:
     """Return the share of each registered node, including those that do not respond.
 
-    An equal share is the mean over the active nodes and the others that still hold shards.
+    An equal share is the mean over the active nodes and the others that still hold shards. A
+    migrating shard counts for its source until its destination serves it.
     """
     if view is None:
         return {}
     held = {str(node): 0 for node in view.directory.nodes}
-    for gid in sorted({*view.config.groups, *view.config.departed} - {CONTROLLER}):
-        if (replica := newest_replica(gid, seen)) is None:
+    gids = sorted({*view.config.groups, *view.config.departed} - {CONTROLLER})
+    replicas = {gid: newest_replica(gid, seen) for gid in gids}
+    known = [shard for replica in replicas.values() if replica for shard in replica.shards]
+    served = {shard.shard for shard in known if shard.phase in ("serving", "moving")}
+    for gid, replica in replicas.items():
+        if replica is None:
             nodes = [str(member.node) for member in view.members(gid)]
             shards = len(view.config.shards_of(gid))
         else:
             nodes = [voter.node for voter in replica.voters]
-            shards = sum(shard.phase in HELD_PHASES for shard in replica.shards)
+            shards = sum(
+                shard.shard not in served if shard.phase == "leaving" else shard.phase != "arriving"
+                for shard in replica.shards
+            )
         for node in nodes:
             held[node] = held.get(node, 0) + shards
     counted = [n for n in held if held[n] or state_of(view.directory, n) is NodeState.ACTIVE]

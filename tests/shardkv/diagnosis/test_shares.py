@@ -63,6 +63,13 @@ def test_shares_follow_the_data_and_not_the_configuration() -> None:
     assert migration_json(VIEW, HALFWAY) == {"config": 2, "shards": 2, "arrived": 1}
 
 
+def test_frozen_shard_counts_once() -> None:
+    """Shard 2 has arrived but is not yet deleted, and shard 3 is about to arrive."""
+    seen = HALFWAY | {"n1": leader(1, {0: "serving", 1: "serving", 2: "leaving", 3: "leaving"})}
+
+    assert node_shares(VIEW, seen) == node_shares(VIEW, HALFWAY)
+
+
 def test_outage_after_a_migration_changes_neither_shares_nor_progress() -> None:
     seen = {"n1": leader(1, {0: "serving", 1: "serving"}), "n4": None}
 
