@@ -10,6 +10,7 @@ takes effect. A later join of the retired ID is rejected. In case the controller
 without the group's join, every running node must also report that its replica is unused.
 """
 
+from shardkv.admin.bootstrap import too_few_voters_warning
 from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.step_types import DiscardGroups
@@ -35,9 +36,10 @@ def _discard_when_due(context: PlanningContext, group: GroupView) -> DiscardGrou
     obstacle = _obstacle(context, group)
     if not obstacle:
         nodes = ",".join(member.node for member in group.members)
+        is_few = too_few_voters_warning(len(group.members), len(context.nodes))
         context.reasons.append(
             f"{group_name(group.gid)} was created but has no shards yet; run `shardkv ctl join "
-            f"{group.gid}={nodes}`"
+            f"{group.gid}={nodes}{' --few-copies' if is_few else ''}`"
         )
     elif outdated := [node.node for node in holders if context.is_outdated(node.node)]:
         context.reasons.append(
@@ -68,4 +70,9 @@ def _obstacle(context: PlanningContext, group: GroupView) -> str:
         or not (context.is_running(member.node) and context.is_active(member.node))
         or (member.node != group.leader and member.node not in group.in_contact)
     ]
-    return with_verb(lagging, "is not taking part", "are not taking part") if lagging else ""
+    if lagging:
+        return with_verb(lagging, "is not taking part", "are not taking part")
+    # This remains of a group whose learners never caught up and were removed.
+    owners = [other for other in context.view.groups if other.gid in context.view.owners]
+    fewest = min([len(other.voters) for other in owners if other.leader], default=0)
+    return "it has too few replicas" if len(group.voters) < fewest else ""

@@ -9,15 +9,17 @@ from shardkv.healing.planner import plan
 from shardkv.healing.step_types import DiscardGroups
 from tests.support.planner_views import cluster, group, member, node
 
+JOINED = group(1)
 HEALTHY = group(2)
 STUCK = group(2, "n1", "n1", learners=(member(2, "n2"),), promote=(2,))
 LEADERLESS = GroupView(2)
+ALONE = group(2, "n1", "n1")
 
 
-def planned(unjoined, seconds, *, grows=True, owners=(1,), **facts):
+def planned(unjoined, seconds, *, grows=True, owners=(1,), joined=JOINED, **facts):
     nodes = [node(name, 0.0, (1, 1), (2, 2), unused=(2,)) for name in ("n1", "n2", "n3")]
     nodes[1] = nodes[1]._replace(**facts)
-    view = cluster(*nodes, group(1), unjoined._replace(is_unjoined=True, unjoined_seconds=seconds))
+    view = cluster(*nodes, joined, unjoined._replace(is_unjoined=True, unjoined_seconds=seconds))
     growth = GrowthView(3, 1, frozenset({1}), frozenset({1})) if grows else None
     return plan(replace(view, growth=growth, owners=owners, config_number=7), HealPolicy())
 
@@ -27,6 +29,7 @@ def planned(unjoined, seconds, *, grows=True, owners=(1,), **facts):
     [
         (STUCK, True, 30, "n2 is not taking part"),
         (LEADERLESS, True, 30, "it has no leader"),
+        (ALONE, True, 30, "it has too few replicas"),
         (STUCK, False, 600, "n2 is not taking part"),
         (HEALTHY, True, 600, "it is not needed"),
     ],
@@ -41,6 +44,16 @@ def test_a_healthy_group_stays_if_the_operator_scales_manually():
         None,
         ("group 2 was created but has no shards yet; run `shardkv ctl join 2=n1,n2,n3`",),
     )
+
+
+def test_no_join_is_advised_for_a_group_that_has_lost_its_learners():
+    assert not any("ctl join" in line for line in planned(ALONE, 0, grows=False).reasons)
+
+
+def test_the_advised_join_is_accepted_in_a_cluster_with_single_replicas():
+    reasons = planned(ALONE, 0, grows=False, joined=group(1, "n2", "n2")).reasons
+
+    assert reasons[-1].endswith("run `shardkv ctl join 2=n1 --few-copies`")
 
 
 def test_a_group_stays_if_a_replica_has_held_a_shard():
