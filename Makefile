@@ -28,7 +28,7 @@ HASH := \#
 export PIP_CONSTRAINT := file://$(subst $(SPACE),%20,$(subst $(HASH),%23,$(subst %,%25,$(CURDIR))))/constraints.txt
 export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
 
-.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate robustness ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench clean help
+.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate robustness allocation ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench clean help
 .DEFAULT_GOAL := all
 
 all: $(STAMP)  ## install shardkv into .venv
@@ -178,6 +178,10 @@ simulate: $(STAMP)  ## run a simulator campaign; options: SEEDS=1..200 JOBS=2
 ROBUSTNESS_SEEDS ?= 1..600
 robustness: $(DEV_STAMP)  ## run all features together against the model; options: ROBUSTNESS_SEEDS=1..600 JOBS=2
 	$(BIN)/python -m tests.robustness --seeds $(ROBUSTNESS_SEEDS) --jobs $(JOBS)
+
+ALLOCATION_SEEDS ?= 1..2000
+allocation: $(DEV_STAMP)  ## run the healer on generated clusters; options: ALLOCATION_SEEDS=1..2000 JOBS=2
+	$(BIN)/python -m tests.allocation --seeds $(ALLOCATION_SEEDS) --jobs $(JOBS)
 
 # The seeds are fixed, so that the result depends only on the change. The first run covers the regression
 # seeds and as much of a range as fits in the budget. The others cover permanent node loss, quorum loss,
