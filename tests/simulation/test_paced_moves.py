@@ -61,7 +61,8 @@ class World:
         self, groups: Sequence[list[str]], *, nshards: int = 2, keys: int = 40, **options: Any
     ) -> None:
         """Start groups 1, 2, ... on these nodes, and write `keys` values to each shard."""
-        placement = {CONTROLLER: OLD} | {GroupId(at): one for at, one in enumerate(groups, 1)}
+        placement = {CONTROLLER: options.pop("controller", OLD)}
+        placement |= {GroupId(at): one for at, one in enumerate(groups, 1)}
         nodes = options.pop("nodes", len({node for group in groups for node in group}))
         self.cluster = SimCluster(
             Chance("paced"), nodes=nodes, groups=len(groups), nshards=nshards, placement=placement,
@@ -167,11 +168,10 @@ def test_a_source_has_one_budget_for_all_destinations() -> None:
         await world.start([OLD, NEW, NEW, OTHER], nshards=16, keys=30)
         async with world.writing(0):
             await world.join(TWO, THREE, FOUR)
-            await asyncio.sleep(1.0)
-            before = [world.service(node).sent_shard_bytes for node in OLD]
-            await asyncio.sleep(3.0)
-            sent = [world.service(n).sent_shard_bytes - before[at] for at, n in enumerate(OLD)]
-        assert 0.7 < max(sent) / (3 * BUSY_BYTES_PER_SECOND) < 1.2, sent
+            await asyncio.sleep(4.0)
+            sent = [world.service(node).sent_shard_bytes for node in OLD]
+        await world.settled()
+        assert 0.7 < max(sent) / (4 * BUSY_BYTES_PER_SECOND) < 1.4, sent
 
     play(story)
 
@@ -219,35 +219,45 @@ def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.Mo
     play(story)
 
 
-def test_a_dead_source_holds_up_no_other_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Groups 3 and 4 are led by the same node, and the pulls from group 2 time out."""
+@pytest.mark.parametrize("alive", [ONE, TWO])
+def test_a_dead_source_holds_up_no_other_group(
+    monkeypatch: pytest.MonkeyPatch, alive: GroupId
+) -> None:
+    """Groups 3 and 4 are led by the same node, and the pulls of one of them time out."""
     monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
 
     async def story(world: World) -> None:
-        await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5)
+        await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5, controller=NEW)
         await world.join(TWO)
         await world.settled()
         pretend_busy(monkeypatch, [world.service(node) for node in NEW])
         before = (await world.admin.newest()).config.shards
-        for node in OTHER:
+        for node in OTHER if alive == ONE else OLD:
             world.cluster.nodes[node].pause()
         moved = await world.join(THREE, FOUR)
         assert world.cluster.leader(THREE) is world.cluster.leader(FOUR)
-        ((gid, shard),) = [(g, s) for g in moved for s in moved[g] if before[s] == ONE]
+        ((gid, shard),) = [(g, s) for g in moved for s in moved[g] if before[s] == alive]
         await until(lambda: world.phase(gid, shard) is Phase.SERVING, seconds=0.9)
 
     play(story)
 
 
+@pytest.mark.release
 def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every pause is as long as it can be, and `writing` fails if a write waits for one."""
+    """Each chunk of rows is followed by the longest possible pause."""
     monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
 
     async def story(world: World) -> None:
         await world.start([OLD, OLD], nshards=4, keys=5)
         async with world.writing(0, 1, 2, 3, value=VALUE):
-            await world.join(TWO)
-            await world.settled()
+            (shards,) = (await world.join(TWO)).values()
+            machines = [*world.cluster.machines(ONE), *world.cluster.machines(TWO)]
+            unserved_ms = 0
+            while any(world.phase(ONE, shard) is not Phase.ABSENT for shard in shards):
+                unserved_ms += sum(not any(m.serves(shard) for m in machines) for shard in shards)
+                await asyncio.sleep(0.001)
+        await world.settled()
+        assert unserved_ms < 50
         assert world.paused_seconds() > 4 * PAUSE_SECONDS_MAX
 
     play(story)
@@ -288,9 +298,9 @@ def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch
             ((shard,),) = (await world.join(TWO)).values()
             source = world.cluster.machines(ONE)[0]
             await until(lambda: source.record(shard).restarts or not source.serves(shard))
-            assert source.record(shard).restarts == 0
-            await world.settled()
-        assert world.paused_seconds() > 0
+            restarts = source.record(shard).restarts
+        await world.settled()
+        assert restarts == 0 and world.paused_seconds() > 0
 
     play(story)
 

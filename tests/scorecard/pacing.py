@@ -1,0 +1,85 @@
+"""Scorecard rows for the move budget, and for imports on disks that are low on space."""
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+MOVES = "tests/simulation/test_paced_moves.py::"
+BUDGET = "tests/shardkv/server/test_move_budget.py::"
+LOW_SPACE = MOVES + "test_a_group_stops_pulling_while_any_member_is_low_on_space"
+FROZEN = MOVES + "test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_space"
+DRIVER, SOURCE = "shardkv.migration.driver", "shardkv.server.transfer_source"
+POLICY, THROTTLE = "shardkv.server.move_budget", "shardkv.server.transfer_throttle"
+
+_ROWS = (
+    (
+        "Y01", "each transfer has a budget of its own",
+        Edit(POLICY, "max(self._paid_at - now, 0.0) + ", ""),
+        MOVES + "test_a_source_has_one_budget_for_all_destinations",
+    ),
+    (
+        "Y02", "applying a chunk is not charged to the budget",
+        Edit("shardkv.server.group_machine", "self._store.chunks_staged != chunks_before", "False"),
+        MOVES + "test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows",
+    ),
+    (
+        "Y03", "an idle node pauses",
+        Edit(POLICY, "self.load * cost / SHARE", "cost / SHARE"),
+        MOVES + "test_an_idle_cluster_never_pauses",
+    ),
+    (
+        "Y04", "a pause can outlast the timeout of a pull",
+        Edit(POLICY, "cost / SHARE, PAUSE_SECONDS_MAX)", "cost / SHARE, inf)"),
+        BUDGET + "test_a_pause_ends_before_the_pull_times_out",
+    ),
+    (
+        "Y05", "a frozen shard waits for the budget",
+        Edit(SOURCE, " and not is_frozen and ", " and "),
+        FROZEN,
+    ),
+    (
+        "Y06", "the cutover waits for the budget",
+        Edit(SOURCE, "cursor_counter(cursor) is None and not is_frozen and changes <=",
+            "changes <="),
+        MOVES + "test_the_cutover_does_not_wait_for_an_exhausted_budget",
+    ),
+    (
+        "Y07", "a transfer pauses until its change log overflows",
+        Edit(SOURCE, " and changes <= PACED_CHANGES_MAX", ""),
+        MOVES + "test_pacing_does_not_make_a_transfer_restart",
+    ),
+    (
+        "Y08", "a group waits for the pulls of other groups",
+        Edit(THROTTLE, "if gid not in self._pulls:", "if not self._pulls:"),
+        MOVES + "test_a_dead_source_holds_up_no_other_group",
+    ),
+    (
+        "Y09", "the snapshot that replaces a dead voter is paced",
+        Edit("raft.host.pacing", "is_active(voter.id) for", "True for"),
+        MOVES + "test_a_replica_move_becomes_a_repair_when_a_voter_dies",
+    ),
+    (
+        "Y10", "a snapshot pauses until its retained log overflows",
+        Edit("raft.host.snapshot_transfers", "stream.may_pause = False", "pass"),
+        MOVES + "test_pacing_does_not_make_a_snapshot_start_over",
+    ),
+    (
+        "Y11", "a leader keeps pulling while a follower is low on space",
+        Edit("raft.host.host", "if self._is_full(member) and core.is_active(member.id, now)",
+            "if self._is_full(member) and member.node == self.node"),
+        LOW_SPACE + "[rows-follower]",
+    ),
+    (
+        "Y12", "a newer configuration lets a full group pull without limit",
+        Edit(DRIVER, "all(addresses) and await have_reserve(self._transport, addresses)", "True"),
+        MOVES + "test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_reserve",
+    ),
+    (
+        "Y13", "a frozen shard waits for disk space",
+        Edit(DRIVER, " and not (batch and _is_unserved(batch[-1]))", ""),
+        FROZEN,
+    ),
+)  # fmt: skip
+
+
+def rows() -> list[Row]:
+    return [Row(id_, what, edit, ("test",), tests(test)) for id_, what, edit, test in _ROWS]
