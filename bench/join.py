@@ -41,6 +41,8 @@ from shardkv.cli.bench import Workload
 NODES: Final = 4
 CLIENTS: Final = 3
 PREFIX: Final = b"join/"
+WARM_UP_SECONDS: Final = 10.0
+"""Nodes compact their logs about 10 seconds after they start, which must not inflate *before*."""
 BEFORE_SECONDS: Final = 15.0
 AFTER_SECONDS: Final = 20.0
 POLL_SECONDS: Final = 0.5
@@ -172,6 +174,7 @@ def measure(template: Path, options: argparse.Namespace, clients: int) -> dict[s
         shutil.copytree(template, data, dirs_exist_ok=True)
         os.sync()
         running = stack.enter_context(three_nodes(data))
+        time.sleep(WARM_UP_SECONDS)
         stack.enter_context(node(data, NODES - 1))
         spawn = multiprocessing.get_context("spawn")
         pool = stack.enter_context(ProcessPoolExecutor(CLIENTS, mp_context=spawn))

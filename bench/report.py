@@ -68,6 +68,7 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "failover": ("bench --publish --rows failover", headline.failover),
     "transfer": ("bench.handover", sizing.transfer),
     "handover": ("bench.handover", sizing.handover),
+    "join": ("bench.join", sizing.join),
     "events": ("bench.events", sizing.events),
     "growth-5m": ("bench.growth --out growth-5m", sizing.growth),
     "scaleout": ("bench.scaleout", sizing.scaleout),

@@ -51,6 +51,37 @@ def handover(found: Found) -> Section:
     yield _columns(found["rows"], HANDOVER_COLUMNS)
 
 
+def join(found: Found) -> Section:
+    options = found["about"]["options"]
+    idle = " and ".join(f"{run['seconds']:.1f}" for run in found["idle"])
+    yield "## Adding a node under load\n"
+    yield (
+        f"Three nodes hold {options['keys'] * options['size'] / 1e6:,.0f} MB, and three blocking "
+        f"clients together start {options['rate']} calls per second on a fixed schedule, half of "
+        "them puts. A fourth node joins, and three quarters of the shards migrate to new groups. "
+        "All nodes and clients share one disk and the machine's cores. Each row is one run. "
+        "Latencies are for the 15 seconds before the move, the move itself, and the 20 seconds "
+        "after it, in which the old replicas free their space. The p99 before the move varies "
+        "several times over between runs, so a single run gives no reliable ratio. The last column "
+        "is the longest delay with which a client started a call during the move."
+        + (f" Without clients, the move takes {idle} seconds.\n" if idle else "\n")
+    )
+
+    def periods(run: Found, name: str) -> str:
+        return " / ".join(f"{run[when][name]:.1f}" for when in ("before", "during", "after"))
+
+    yield table(
+        ("Seconds", "Get p99 ms: before / during / after", "Put p99 ms: before / during / after",
+         "Behind schedule, max ms"),
+        [
+            (f"{run['seconds']:.0f}", periods(run, "get_p99_ms"), periods(run, "put_p99_ms"),
+             f"{run['during']['behind_ms']:.0f}")
+            for run in found["runs"]
+        ],
+        left=0,
+    )  # fmt: skip
+
+
 def _columns(rows: Sequence[Found], titles: Mapping[str, str]) -> str:
     def cell(value: object) -> str:
         return f"{value:,.2f}" if isinstance(value, float) else str(value)
