@@ -135,7 +135,7 @@ class TlsPort:
                         await asyncio.sleep(0)
                 await handshake
         except (OSError, TimeoutError):  # SSLError is an OSError
-            pass  # Whoever owns the socket closes it, and `_log_failure` reports the cause.
+            pass  # The caller or `_hand_over` closes the socket; `_log_failure` logs the cause.
 
     async def _hand_over(self, accepted: socket.socket) -> None:
         """Give a socket to the event loop, which closes it if the handshake does not complete."""

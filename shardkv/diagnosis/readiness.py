@@ -23,7 +23,8 @@ cannot serve any request, whether it is partitioned or the others are down.
 from collections.abc import Collection
 from typing import Final
 
-from shardctrler.types import CONTROLLER, View
+from raft.types import GroupId
+from shardctrler.types import CONTROLLER, RETIRED, View
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 LAG_ENTRIES_MAX: Final = 5_000
@@ -49,7 +50,7 @@ def reasons_not_ready(
     if view is not None:
         assigned = assigned_groups(status.node, view)
         missing = [gid for gid in assigned if status.replica(gid) is None]
-        needed = [one for one in status.replicas if _is_needed(one, status.node, assigned, synced)]
+        needed = [one for one in status.replicas if _is_needed(one, status.node, view, synced)]
         status = status._replace(replicas=tuple(needed))
     tolerated = [replica.gid for replica in leaderless_replicas(status, synced)]
     reasons = []
@@ -83,14 +84,16 @@ def assigned_groups(node: str, view: View) -> list[int]:
     return [gid for gid, group in groups if any(one.node == node for one in group.members)]
 
 
-def _is_needed(
-    replica: ReplicaStatus, node: str, assigned: Collection[int], synced: Collection[int]
-) -> bool:
-    if replica.gid != CONTROLLER:
-        return replica.gid in assigned
-    # The directory does not list the controller's voters. A node on which no replica has caught up
-    # yet may be re-creating one that it lost.
-    return not synced or any(one.node == node for one in (*replica.voters, *replica.outgoing))
+def _is_needed(replica: ReplicaStatus, node: str, view: View, synced: Collection[int]) -> bool:
+    is_voter = any(one.node == node for one in (*replica.voters, *replica.outgoing))
+    if replica.gid == CONTROLLER:
+        # The directory does not list the controller's voters. A node on which no replica has caught
+        # up yet may be re-creating one that it lost.
+        return is_voter or not synced
+    record = view.directory.groups.get(GroupId(replica.gid))
+    if record is None or record.uuid == RETIRED:
+        return False
+    return is_voter or any(one.node == node for one in record.members)
 
 
 def leaderless_replicas(status: NodeStatus, synced: Collection[int]) -> list[ReplicaStatus]:

@@ -101,7 +101,6 @@ class NodeView(NamedTuple):
     place: Place = ()
     volume: Volume | None = EMPTY_VOLUME  # None if its version does not report one
     full_seconds: float = 0.0  # how long it has lacked disk space without losing a replica
-    unused: tuple[int, ...] = ()  # the unjoined groups whose replica here has never held a shard
     state: NodeState = NodeState.ACTIVE
     is_new: bool = False  # it has never held a replica
 
@@ -137,6 +136,7 @@ class GroupView(NamedTuple):
     vacated: tuple[str, ...] = ()  # active, running nodes whose voter an operator just removed
     shard_bytes: tuple[tuple[int, int], ...] = ()  # (shard, estimated bytes) on the leader's disk
     is_unjoined: bool = False  # it was created, but has never been in a configuration
+    may_hold_data: bool = False  # it is unjoined, but a node last reported its replica as used
     unjoined_seconds: float = 0.0  # how long it has been observed in that state
 
     @property
@@ -170,6 +170,7 @@ class ClusterView:
     growth: GrowthView | None = None  # None if automatic scale-out is disabled
     stable_seconds: float = 0.0  # how long `usable_nodes` has returned the same nodes
     colocated_seconds: float = 0.0  # how long `spreading_move` has returned the same move
+    creation_backoff_seconds: float = 0.0  # until groups may be created after repeated failures
     config_number: int = 0
     owners: tuple[int, ...] = ()  # the group of each shard
     shard_bytes: tuple[int, ...] = ()  # the estimated size of each shard, or () if unknown

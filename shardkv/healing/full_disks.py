@@ -19,8 +19,10 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
     full = [member for member in group.voters if not context.has_disk_space(member.node)]
     if not full or group.gid == CONTROLLER or group.changing or group.is_unjoined:
         return None
+    if group.wiped or not all(context.is_running(member.node) for member in group.voters):
+        return None  # The repair may need the only node with space, and matters more.
     # Moving the leader would take a leadership transfer first, so it goes last.
-    source = min(full, key=lambda member: member.node == group.leader)
+    source = min(full, key=lambda m: (not context.is_active(m.node), m.node == group.leader))
 
     def propose(excluded: frozenset[str]) -> MoveReplica | None:
         reason = f"the disk of {source.node} is full"
@@ -32,7 +34,7 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
     if step is None:
         cause = f" ({objections[0].reason})" if objections else ""
         context.reasons.append(_advice(context, group, full, cause))
-    elif context.view.growth is None:
+    elif context.view.growth is None or not context.is_active(source.node):
         context.reasons.append(
             f"{group_name(group.gid)}: {step.reason}; run `shardkv ctl replace "
             f"{group.gid}:{step.source} {step.to}`"

@@ -41,7 +41,7 @@ from shardkv.healing.preconditions import (
     objections,
     tolerance_of,
 )
-from shardkv.healing.shard_batches import batch_sizes, share_moves
+from shardkv.healing.shard_batches import Moves, largest_batch, share_moves
 from shardkv.healing.shard_placement import (
     GAIN,
     UNEVEN,
@@ -76,6 +76,8 @@ def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | M
     move = _move_replica(context, growth) if creation.step is None else Proposal(None, ())
     if (step := creation.step or move.step) is not None:
         remaining = context.policy.stable_seconds - context.view.stable_seconds
+        if isinstance(step, CreateGroups):
+            remaining = max(remaining, context.view.creation_backoff_seconds)
         return context.after_delay(step, remaining)
     _report_layout(context, growth, (*creation.objections, *move.objections))
     return _move_shards(context)
@@ -99,31 +101,36 @@ def serving_groups(view: ClusterView) -> tuple[GroupSpec, ...]:
 
 def _tolerances(
     context: PlanningContext, new: Sequence[GroupSpec] = ()
-) -> dict[int, FaultTolerance]:
+) -> tuple[tuple[int, FaultTolerance], ...]:
     groups = (*serving_groups(context.view), *new)
-    return {gid: tolerance_of(context, nodes, len(nodes)) for gid, nodes in groups}
+    return tuple([(gid, tolerance_of(context, nodes, len(nodes))) for gid, nodes in groups])
 
 
 def _fill_groups(context: PlanningContext, growth: GrowthView) -> MoveShards | None:
     """Return the largest batch that fits, for all filling groups or else for one of them."""
-    if not (filling := sorted(growth.filling)):
+    if not (filling := tuple(sorted(growth.filling))):
         return None
-    view, found = context.view, list[Objection]()
+    view = context.view
     moves = share_moves(view.owners, _tolerances(context), filling)
     if not moves:
-        return MoveShards((), view.config_number, "every group has its share", tuple(filling))
+        return MoveShards((), view.config_number, "every group has its share", filling)
     if not _are_caught_up(context, growth):
         return None
+
+    def step_for(batch: Moves) -> MoveShards:
+        reason = f"{len(moves)} more shards complete the shares of the new groups"
+        return MoveShards(batch, view.config_number, reason, filling if batch == moves else ())
+
+    def fits(batch: Moves, size: int) -> bool:
+        return not objections(context, step_for(batch[:size]))
+
     for gids in (filling, *[[gid] for gid in filling]):
         theirs = tuple([move for move in moves if move[1] in gids])
-        for size in batch_sizes(theirs):
-            reason = f"{len(moves)} more shards complete the shares of the new groups"
-            filled = tuple(filling) if size == len(moves) else ()
-            step = MoveShards(theirs[:size], view.config_number, reason, filled)
-            if not (found := objections(context, step)):
-                return step
+        if size := largest_batch(theirs, partial(fits, theirs)):
+            return step_for(theirs[:size])
     names = with_verb([*map(group_name, filling)], "lacks", "lack")
-    context.reasons.append(f"{names} {len(moves)} shards: {found[0].reason}")
+    cause = objections(context, step_for(moves[:1]))[0].reason
+    context.reasons.append(f"{names} {len(moves)} shards: {cause}")
     return None
 
 
@@ -131,7 +138,7 @@ def _create_groups(
     context: PlanningContext, growth: GrowthView, excluded: frozenset[str]
 ) -> CreateGroups | None:
     usable, view = tuple([n for n in usable_nodes(context) if n not in excluded]), context.view
-    if growth.filling or not (needed := groups_justified(context, growth, usable)):
+    if not (needed := groups_justified(context, growth, usable)):
         return None
     layout = layout_of(context, growth, usable)
     unjoined = [
@@ -141,16 +148,16 @@ def _create_groups(
     gids = [*growth.known, *context.groups, *[gid for n in view.nodes for gid, _ in n.replicas]]
     begun += [GroupSpec(gid, ()) for gid in islice(count(max(gids) + 1), needed)]
     leaders = [group.leader for group in view.groups if group.gid in growth.joined]
-    specs = new_groups(layout, begun[:needed], usable, leaders)
-    moves = share_moves(view.owners, _tolerances(context, specs), [spec.gid for spec in specs])
+    specs = new_groups(layout, tuple(begun[:needed]), usable, tuple(leaders))
+    moves = share_moves(view.owners, _tolerances(context, specs), tuple(dict(specs)))
     if not specs or len({gid for _, gid in moves}) < len(specs):
         return None
-    steps = [
-        CreateGroups(specs, view.config_number, usable, moves[:size], moves[size:])
-        for size in batch_sizes(moves)
-    ]
+
+    def step_for(size: int) -> CreateGroups:
+        return CreateGroups(specs, view.config_number, usable, moves[:size], moves[size:])
+
     # If not even the smallest batch passes, its objections name the nodes to leave out.
-    return next((step for step in steps if not objections(context, step)), steps[-1])
+    return step_for(largest_batch(moves, lambda size: not objections(context, step_for(size))) or 1)
 
 
 def _are_caught_up(context: PlanningContext, growth: GrowthView) -> bool:
@@ -229,8 +236,6 @@ def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
         return CATCHING_UP
     if growth.shards <= len(growth.joined):
         return f"{growth.shards} shards are too few for more groups"
-    if growth.filling:
-        return "no groups are created until the newest ones have their shards"
     if cordoned := [node for node in closed if context.state(node) is NodeState.CORDONED]:
         state = with_verb(cordoned, "is cordoned", "are cordoned")
         return f"{state}; run `shardkv ctl uncordon {cordoned[0]}` when that is no longer needed"
@@ -283,8 +288,8 @@ def _shard_moves(
     # Unlike a node, a pair of groups cannot be excluded after an objection.
     barred = [
         (source, to)
-        for source, before in tolerance.items()
-        for to, after in tolerance.items()
+        for source, before in tolerance
+        for to, after in tolerance
         if before != after and not after.covers(before)
     ]
     moves = plan_moves(

@@ -150,6 +150,7 @@ class Healer:
         self._observer: ClusterObserver | None = None
         self._cluster_view = ClusterView(nodes=(), groups=())
         self._plan = Plan(None, ())
+        self._balance: BalanceReport | None = None
         self._samples = ShardSamples(policy)
         self._links = PeerLinks(transport)
         self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
@@ -219,6 +220,7 @@ class Healer:
         states = states_in(directory) | inferred
         seen = observer.view(replies, view, states, self._links.broken, self._policy, now)
         self._cluster_view = replace(seen, measurements=self._samples.observe(seen.owners, now))
+        self._balance = None
         await self._send_silent_nodes(clients, replies, now)
         plan = self._plan = planner.plan(self._cluster_view, self._policy)
         if now - observer.started_at >= RECORD_AFTER_SECONDS:
@@ -384,7 +386,9 @@ class Healer:
         """Return how even the cluster is. The report is empty unless this healer is active."""
         if self._observer is None or not self.leads:
             return BalanceReport(0, 0, (), ())
-        return balance_report(self._cluster_view, self._policy)
+        if self._balance is None:  # This repeats much of the planning, so do it once per poll.
+            self._balance = balance_report(self._cluster_view, self._policy)
+        return self._balance
 
     def health_report(self) -> HealthReport:
         """Return the observations and plan, which are empty unless this healer is active."""

@@ -96,8 +96,9 @@ def groups_needed(layout: Layout, additions_max: int) -> int:
     return min(candidates, key=lambda added: (unused[added], added), default=0)
 
 
+@lru_cache(maxsize=16)
 def new_groups(
-    layout: Layout, begun: Sequence[GroupSpec], usable: Sequence[str], leaders: Sequence[str]
+    layout: Layout, begun: tuple[GroupSpec, ...], usable: tuple[str, ...], leaders: tuple[str, ...]
 ) -> tuple[GroupSpec, ...]:
     """Complete groups with the nodes that hold the fewest replicas, or return () if one fails.
 

@@ -31,6 +31,7 @@ from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
     CreateGroups,
+    DiscardGroups,
     GatherLeaders,
     HealingStep,
     LeaderTransfer,
@@ -47,6 +48,9 @@ AVOID_SECONDS: Final = 60.0
 """How long a node is not chosen as a target after creating a replica on it failed."""
 BACKOFF_SECONDS: Final = 5.0
 """The backoff for a group after a step failed, so that it does not block other groups."""
+CREATION_BACKOFF_SECONDS: Final = 2.0
+CREATION_BACKOFF_SECONDS_MAX: Final = 3600.0
+"""Each discard doubles the pause before the next creation, because each attempt uses up IDs."""
 
 
 class StartedChange(NamedTuple):
@@ -88,6 +92,8 @@ class ClusterObserver:
         self._removing: dict[int, str] = {}  # the voter of each group that this healer is removing
         self._places: dict[str, Place] = {}  # remembered while a node is down
         self._unjoined_since: dict[int, float] = {}
+        self._used: dict[str, set[int]] = {}  # the groups in which each node may hold data
+        self._next_creation_at, self._creation_backoff = now, CREATION_BACKOFF_SECONDS
         self.polled_at = now
 
     def view(
@@ -126,6 +132,7 @@ class ClusterObserver:
             groups=groups,
             since_transfer=now - self.transferred_at,
             growth=_growth_view(cluster),
+            creation_backoff_seconds=self._next_creation_at - now,
             config_number=cluster.config.number,
             owners=tuple(map(int, cluster.config.shards)),
             shard_bytes=_shard_bytes(len(cluster.config.shards), groups),
@@ -149,6 +156,13 @@ class ClusterObserver:
                 self.transferred_to |= dict.fromkeys(gids_of(step), step.to)
             case AbortChange(blamed=blamed) if blamed:
                 self.avoided_at[blamed] = now
+            case DiscardGroups():
+                if now - self._next_creation_at > CREATION_BACKOFF_SECONDS_MAX:
+                    self._creation_backoff = CREATION_BACKOFF_SECONDS
+                self._next_creation_at = now + self._creation_backoff
+                self._creation_backoff = min(
+                    2 * self._creation_backoff, CREATION_BACKOFF_SECONDS_MAX
+                )
             case CreateGroups():
                 # If a group's first node dies unseen, its ID must still not be used again.
                 self._unjoined_since = dict.fromkeys(gids_of(step), now) | self._unjoined_since
@@ -177,6 +191,9 @@ class ClusterObserver:
             gid: self._unjoined_since.get(gid, now)
             for gid in seen.union(self._unjoined_since) - {CONTROLLER, *known}
         }
+        for name, replicas in held.items():  # A node that goes silent keeps its last report.
+            if (storage := responses[name].storage) is not None:
+                self._used[name] = {gid for gid, _ in replicas}.difference(storage.unused)
         factors, groups = desired_replication(cluster.directory), []
         vacated_since = now - policy.manual_transfer_seconds
         existing = [gid for gid in known if known[gid] != RETIRED]
@@ -191,7 +208,10 @@ class ClusterObserver:
                 )
                 group = _with_load_and_size(group, responses[node], cluster.config)
             if (since := self._unjoined_since.get(gid)) is not None:
-                group = group._replace(is_unjoined=True, unjoined_seconds=now - since)
+                is_used = any(gid in self._used.get(name, ()) for name in cluster.directory.nodes)
+                group = group._replace(
+                    is_unjoined=True, may_hold_data=is_used, unjoined_seconds=now - since
+                )
             groups.append(group)
         return tuple(groups)
 
@@ -233,7 +253,6 @@ class ClusterObserver:
             full_seconds=self._duration(
                 f"full/{node}", (found.has_disk_space, len(found.replicas)), now
             ),
-            unused=() if storage is None else storage.unused,
         )
         if full is None:
             return seen

@@ -19,6 +19,8 @@ upgraded, and the other steps skip what cannot be checked.
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
 from statistics import median
 from typing import Final, Generic, NamedTuple
 
@@ -44,7 +46,13 @@ FULL_DISK: Final = 0.6
 DISK_USAGE_MARGIN: Final = 0.05
 """How much fuller than the median node's disk a target may become."""
 COMPACTION_FACTOR: Final = 1.25
-"""The space that LevelDB needs for each byte while it compacts the new tables."""
+"""The space that is set aside for each byte, because LevelDB compacts the new tables."""
+URGENT_COMPACTION_FACTOR: Final = 1.05
+"""The same for a replica that is lost or must leave its node.
+
+A compaction rewrites only a few tables at a time. The larger factor would keep a cluster that is
+over three quarters full from replacing a node with an identical one.
+"""
 WAL_BYTES_MIN: Final = 32 * MIB
 WAL_BYTES_MAX: Final = 160 * MIB
 """Imported rows pass through the Raft log, which holds about this much before it is truncated."""
@@ -90,7 +98,7 @@ def objections(context: PlanningContext, step: HealingStep) -> list[Objection]:
     if (effect := _effect_of(context, step)) is None:
         return []
     return [
-        *_check_versions(context, effect),
+        *_check_nodes(context, effect),
         *_check_fault_tolerance(effect),
         *_check_space(context, effect),
         *_check_links(context, effect),
@@ -110,9 +118,9 @@ def tolerance_of(context: PlanningContext, nodes: Sequence[str], voters: int) ->
     return fault_tolerance(tuple(sorted([context.place(n) or (n,) for n in nodes])), voters)
 
 
-def space_needed(data_bytes: float) -> int:
+def space_needed(data_bytes: float, factor: float = COMPACTION_FACTOR) -> int:
     """Return the free space, beyond its reserve, that a volume needs to receive this much data."""
-    return int(COMPACTION_FACTOR * data_bytes + min(WAL_BYTES_MIN + data_bytes, WAL_BYTES_MAX))
+    return int(factor * data_bytes + min(WAL_BYTES_MIN + data_bytes, WAL_BYTES_MAX))
 
 
 # The effect of a step
@@ -134,6 +142,7 @@ class _Effect(NamedTuple):
     targets: frozenset[str]  # the nodes that end up with more shards or more bytes
     links: frozenset[Link]
     is_optional: bool
+    compaction_factor: float = COMPACTION_FACTOR
 
 
 def _effect_of(context: PlanningContext, step: HealingStep) -> _Effect | None:
@@ -144,10 +153,12 @@ def _effect_of(context: PlanningContext, step: HealingStep) -> _Effect | None:
         case AddVoters(gid, _, nodes, _):
             return _replica_effect(context, context.groups[gid], nodes, None, is_optional=False)
         case MoveReplica(gid, _, source, replica, to, _):
-            may_stay = context.has_disk_space(source) and not context.state(source).must_be_empty
-            return _replica_effect(
+            may_stay = not context.state(source).must_be_empty
+            effect = _replica_effect(
                 context, context.groups[gid], (to,), replica, is_optional=may_stay
             )
+            # A move off a full disk needs the full headroom, but may use a fairly full target.
+            return effect if context.has_disk_space(source) else effect._replace(is_optional=False)
         case CreateGroups():
             return _shard_effect(context, dict(step.groups), step.moves, step.later_moves)
         case MoveShards():
@@ -186,7 +197,9 @@ def _replica_effect(
     # A voter that even its leader cannot reach must not keep the group from being repaired.
     peers = {group.leader, *arriving, *[node for node in staying if node in group.in_contact]}
     links = _links_between(arriving, tuple(peers))
-    return _Effect([change], received, received | freed, frozenset(arriving), links, is_optional)
+    factor = COMPACTION_FACTOR if is_optional else URGENT_COMPACTION_FACTOR
+    targets = frozenset(arriving)
+    return _Effect([change], received, received | freed, targets, links, is_optional, factor)
 
 
 def _shard_effect(
@@ -195,29 +208,55 @@ def _shard_effect(
     moves: Sequence[tuple[int, int]],
     later_moves: Sequence[tuple[int, int]],
 ) -> _Effect:
+    @cache
     def nodes_of(gid: int) -> Sequence[str]:
         return new_groups.get(gid) or [member.node for member in context.groups[gid].voters]
 
+    @cache
     def tolerance(gid: int) -> FaultTolerance:
         return tolerance_of(context, nodes_of(gid), len(nodes_of(gid)))
 
     received, gained, shards = Counter[str](), Counter[str](), Counter[str]()
-    routes: dict[tuple[int, int], list[int]] = {}
-    for at, (shard, to) in enumerate([*moves, *later_moves]):
-        routes.setdefault((context.view.owners[shard], to), []).append(shard)
-        for node in nodes_of(to) if at < len(moves) else ():
-            received[node] += context.shard_bytes(shard)
     changes, links = [], set[Link]()
-    for (source, to), moved in routes.items():
-        size = sum(map(context.shard_bytes, moved))
+    owners, sizes = context.view.owners, context.view.shard_bytes
+    for (source, to), route in _routes(owners, sizes, moves, later_moves).items():
         for gid, sign in ((source, -1), (to, 1)):
             for node in nodes_of(gid):
-                gained[node] += sign * size
-                shards[node] += sign * len(moved)
-        changes.append(_Change(f"shard {moved[0]}", tolerance(source), tolerance(to)))
+                gained[node] += sign * route.total_bytes
+                shards[node] += sign * route.shards
+        for node in nodes_of(to):
+            received[node] += route.first_bytes
+        changes.append(_Change(f"shard {route.example}", tolerance(source), tolerance(to)))
         links |= _links_between(nodes_of(to), [*nodes_of(to), *nodes_of(source)])
     targets = frozenset([node for node in shards if shards[node] > 0 or gained[node] > 0])
     return _Effect(changes, received, gained, targets, frozenset(links), is_optional=True)
+
+
+@dataclass(slots=True)
+class _Route:
+    """The shards that move from one group to another."""
+
+    example: int
+    shards: int = 0
+    first_bytes: int = 0  # in the first batch
+    total_bytes: int = 0
+
+
+def _routes(
+    owners: Sequence[int],
+    sizes: Sequence[int],
+    moves: Sequence[tuple[int, int]],
+    later_moves: Sequence[tuple[int, int]],
+) -> dict[tuple[int, int], _Route]:
+    routes: dict[tuple[int, int], _Route] = {}
+    for at, (shard, to) in enumerate([*moves, *later_moves]):
+        if (route := routes.get((owners[shard], to))) is None:
+            route = routes[owners[shard], to] = _Route(shard)
+        size = sizes[shard] if sizes else 0
+        route.shards += 1
+        route.total_bytes += size
+        route.first_bytes += size if at < len(moves) else 0
+    return routes
 
 
 def _links_between(nodes: Sequence[str], others: Sequence[str]) -> frozenset[Link]:
@@ -228,10 +267,15 @@ def _links_between(nodes: Sequence[str], others: Sequence[str]) -> frozenset[Lin
 # The checks
 
 
-def _check_versions(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
-    involved = {node for link in effect.links for node in link}
-    for node in sorted(filter(context.is_outdated, involved)) if effect.is_optional else ():
+def _check_nodes(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+    if not effect.is_optional:
+        return
+    for node in sorted(filter(context.is_outdated, {node for node, _ in effect.links})):
         yield Objection(node, f"{node} runs an older version; finish the upgrade")
+    for node in sorted(effect.targets):
+        if (state := context.state(node)).refuses_replicas:
+            advice = f"run `shardkv ctl uncordon {node}` when that is no longer needed"
+            yield Objection(node, f"{node} is {state.label}; {advice}")
 
 
 def _check_fault_tolerance(effect: _Effect) -> Iterator[Objection]:
@@ -250,26 +294,29 @@ def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[Objectio
     """Check each volume, since several nodes may share one."""
     volumes = {n.node: n.volume for n in context.view.nodes if n.running and n.volume is not None}
 
-    def total_on_volume(node: str, amounts: Mapping[str, int]) -> int:
-        id = volumes[node].id
-        shared = [n for n in amounts if n == node or (id and n in volumes and volumes[n].id == id)]
-        return sum(amounts[other] for other in shared)
+    def by_volume(amounts: Mapping[str, int]) -> Counter[str]:
+        totals = Counter[str]()
+        for node in amounts.keys() & volumes.keys():
+            totals[volumes[node].id or node] += amounts[node]
+        return totals
 
+    in_flight, received, gains = map(
+        by_volume, (context.bytes_in_flight, effect.received, effect.gained)
+    )
+    others = [_usage(volumes[node]) for node in volumes if context.held[node]]
+    limit = max(FULL_DISK, median(others or [0.0]) + DISK_USAGE_MARGIN)
     for node in sorted(volumes.keys() & {*effect.received, *effect.targets}):
-        volume, in_flight = volumes[node], total_on_volume(node, context.bytes_in_flight)
-        gained = in_flight + total_on_volume(node, effect.gained)
-        needed = space_needed(max(in_flight + total_on_volume(node, effect.received), gained))
+        volume, id = volumes[node], volumes[node].id or node
+        gained = in_flight[id] + gains[id]
+        needed = space_needed(max(in_flight[id] + received[id], gained), effect.compaction_factor)
         usable = max(0, volume.free_bytes - volume.reserved_bytes)
         advice = f"free disk space on {node} or enlarge its disk"
         if needed > usable:
             sizes = f"{byte_size(needed)} of disk space and has {byte_size(usable)}"
             yield Objection(node, f"{node} needs {sizes} above its reserve; {advice}")
-        elif effect.is_optional and node in effect.targets:
-            others = [_usage(volumes[other]) for other in volumes if context.held[other]]
-            limit = max(FULL_DISK, median(others or [0.0]) + DISK_USAGE_MARGIN)
-            if (usage := _usage(volume, gained)) >= limit:
-                shares = f"{usage:.0%} full, and the limit is {limit:.0%}"
-                yield Objection(node, f"the disk of {node} would be {shares}; {advice}")
+        elif effect.is_optional and node in effect.targets and _usage(volume, gained) >= limit:
+            shares = f"{_usage(volume, gained):.0%} full, and the limit is {limit:.0%}"
+            yield Objection(node, f"the disk of {node} would be {shares}; {advice}")
 
 
 def _usage(volume: Volume, more_bytes: int = 0) -> float:

@@ -6,7 +6,8 @@ for a whole share at once. The controller therefore marks a group that still lac
 *filling* (`shardctrler/growth.py`), and later configurations complete its share.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable
+from functools import lru_cache
 from math import ceil
 
 from shardkv.healing.fault_tolerance import FaultTolerance
@@ -15,16 +16,20 @@ Moves = tuple[tuple[int, int], ...]
 """Pairs of a shard and its new owner."""
 
 
+@lru_cache(maxsize=16)
 def share_moves(
-    owners: Sequence[int], tolerance: Mapping[int, FaultTolerance], filling: Sequence[int]
+    owners: tuple[int, ...],
+    groups: tuple[tuple[int, FaultTolerance], ...],
+    filling: tuple[int, ...],
 ) -> Moves:
     """Return the moves that give each filling group an equal share, taken from the largest groups.
 
     The groups take turns, so that every prefix of the result treats them equally.
 
     Args:
-        tolerance: The fault tolerance of every group. A shard never moves to a group with less.
+        groups: The fault tolerance of every group. A shard never moves to a group with less.
     """
+    tolerance = dict(groups)
     owned: dict[int, list[int]] = {gid: [] for gid in sorted(tolerance)}
     for shard in reversed(range(len(owners))):
         owned.get(owners[shard], []).append(shard)
@@ -45,9 +50,15 @@ def share_moves(
     return tuple(moves)
 
 
-def batch_sizes(moves: Moves) -> Iterator[int]:
-    """Yield the lengths of the prefixes to try, from all of the moves down to one."""
+def largest_batch(moves: Moves, fits: Callable[[int], bool]) -> int:
+    """Return how many of the first moves to make, or 0 if not even one fits.
+
+    Args:
+        fits: Returns whether this many moves pass the preconditions.
+    """
+    if not moves or not fits(1):
+        return 0  # A blocked cluster gets here at every poll, so this case is tested first.
     size = len(moves)
-    while size:
-        yield size
+    while size > 1 and not fits(size):
         size //= 2
+    return size

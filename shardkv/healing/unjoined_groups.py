@@ -7,7 +7,7 @@ the controller retires its ID, and each node then deletes its replica (`node/rep
 Invariant: a discarded group has never owned a shard, and never will. The discard and a join are
 both conditional on the same configuration number and both create the next one, so only one of them
 takes effect. A later join of the retired ID is rejected. In case the controller was recovered
-without the group's join, every running node must also report that its replica is unused.
+without the group's join, each node's last report must also say that its replica is unused.
 """
 
 from shardkv.admin.bootstrap import too_few_voters_warning
@@ -34,27 +34,32 @@ def _discard_when_due(context: PlanningContext, group: GroupView) -> DiscardGrou
     policy, is_automatic = context.policy, context.view.growth is not None
     holders = [node for node in context.view.nodes if group.gid in dict(node.replicas)]
     obstacle = _obstacle(context, group)
-    if not obstacle:
+    name = group_name(group.gid)
+    if group.may_hold_data:
+        context.reasons.append(
+            f"{name} has held shards, but the controller has no record of it; if the controller "
+            "was recovered, run `shardkv ctl recover plan 0`"
+        )
+        return None
+    if not (obstacle or is_automatic):
         nodes = ",".join(member.node for member in group.members)
         is_few = too_few_voters_warning(len(group.members), len(context.nodes))
         context.reasons.append(
-            f"{group_name(group.gid)} was created but has no shards yet; run `shardkv ctl join "
+            f"{name} was created but has no shards yet; run `shardkv ctl join "
             f"{group.gid}={nodes}{' --few-copies' if is_few else ''}`"
         )
-    elif outdated := [node.node for node in holders if context.is_outdated(node.node)]:
+        return None
+    if outdated := [node.node for node in holders if context.is_outdated(node.node)]:
         context.reasons.append(
-            f"{group_name(group.gid)} was never completed, and cannot be discarded while "
+            f"{name} was never completed, and cannot be discarded while "
             f"{with_verb(outdated, 'runs', 'run')} an older version; finish the upgrade"
         )
-    if not (obstacle or is_automatic) or any(group.gid not in node.unused for node in holders):
         return None
     # An operator who is creating the group gets time to finish, and more if scaling manually.
     seconds = policy.manual_transfer_seconds
     if obstacle and is_automatic:
         seconds = max(policy.dead_seconds, policy.stable_seconds)
     step = DiscardGroups((group.gid,), context.view.config_number, obstacle or "it is not needed")
-    if not obstacle and group.unjoined_seconds < seconds:
-        return None
     return context.after_delay(step, seconds - group.unjoined_seconds)
 
 

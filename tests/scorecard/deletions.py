@@ -211,7 +211,7 @@ _ROWS = (
     (
         "N37", "a group is discarded although one of its replicas has held a shard",
         "shardkv/healing/test_unjoined_groups.py::test_a_group_stays_if_a_replica_has_held_a_shard",
-        Edit("shardkv.healing.unjoined_groups", "group.gid not in node.unused", "False"),
+        Edit("shardkv.healing.unjoined_groups", "if group.may_hold_data:", "if False:"),
     ),
 )  # fmt: skip
 

@@ -52,10 +52,9 @@ def rows() -> list[Row]:
             ("test",), tests("tests/shardkv/healing/test_growth.py::"
                 "test_new_node_relieves_the_node_that_replaced_a_dead_one")),
         Row("V08", "a replica moves into a failure domain that its group already uses",
-            Edit("shardkv.healing.layout", "if _keeps_spread(g.nodes, source, target, places)",
-                 "if target not in g.nodes"),
-            ("test",), tests("tests/shardkv/healing/test_growth.py::"
-                             "test_a_fourth_machine_takes_its_share[3]")),
+            Edit("shardkv.healing.preconditions", "elif not after.covers(before):", "elif False:"),
+            ("test",), tests("tests/shardkv/healing/test_preconditions.py::"
+                             "test_the_planner_drops_a_harmful_step_that_a_rule_has_not_checked")),
         Row("V09", "scale-out restores a replica that an operator removed",
             lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
                 copies: wishes),

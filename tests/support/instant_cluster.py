@@ -68,7 +68,6 @@ class InstantCluster:
             "volume": Volume(name, free, total, total // 20),
             "has_disk_space": free >= total // 20,
             "full_seconds": 100.0,
-            "unused": tuple(self.unjoined),
         }
         self._used |= {name} if replicas else set()
         return NodeView(name, 0.0, replicas, state=state, is_new=name not in self._used, **facts)

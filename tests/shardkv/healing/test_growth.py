@@ -90,6 +90,12 @@ def test_a_step_is_announced_while_the_planner_waits() -> None:
     assert balance_report(view, POLICY) == (1, 1, (Peak("shards", "n1", 2000),), (line,))
 
 
+def test_no_group_is_created_during_the_backoff_after_a_discard() -> None:
+    view = replace(growing(*OLD, *NEW, group(1)), creation_backoff_seconds=64.0)
+
+    assert plan(view, POLICY).reasons[0].startswith("in 64 s it will create group 2")
+
+
 def test_a_group_that_has_left_is_neither_joined_again_nor_replaced() -> None:
     view = growing(*OLD, *SECOND, group(1), group(2, "n4", "n4 n5 n6"), joined=(1, 2))
     left = view.growth._replace(joined=frozenset({1}))
@@ -240,12 +246,12 @@ def test_an_interrupted_creation_is_completed_wherever_it_stopped() -> None:
         assert model.peak == 1, sizes
 
 
-def test_an_unjoined_group_that_is_not_needed_is_reported() -> None:
+def test_an_unjoined_group_that_is_not_needed_is_due_to_be_discarded() -> None:
     model = with_nodes(3)
     model.groups[2], model.unjoined = ["n1", "n2", "n3"], {2}
 
     assert model.settle() == (
-        "group 2 was created but has no shards yet; run `shardkv ctl join 2=n1,n2,n3`",
+        "in 600 s it will discard group 2, which never had shards: it is not needed",
     )
 
 

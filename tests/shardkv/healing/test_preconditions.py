@@ -11,7 +11,12 @@ from shardkv.healing.cluster_view import ClusterView, GrowthView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.fault_tolerance import fault_tolerance
 from shardkv.healing.planner import plan
-from shardkv.healing.preconditions import objections, required_links, space_needed
+from shardkv.healing.preconditions import (
+    URGENT_COMPACTION_FACTOR,
+    objections,
+    required_links,
+    space_needed,
+)
 from shardkv.healing.shard_placement import Measurements
 from shardkv.healing.step_types import (
     AbortChange,
@@ -177,6 +182,58 @@ def test_filling_stops_when_a_disk_gets_too_full_and_continues_afterward():
     assert model.settle() == () and model.peak == 1
 
 
+def stuck_while_filling() -> InstantCluster:
+    model = model_of("n1 n2 n3 n4 n5 n6", data_gib=64, n6=100)
+    model.groups[2], model.filling = ["n4", "n5", "n6"], {2}
+    model.owners[:4] = [2] * 4
+    return model
+
+
+def test_a_group_that_cannot_be_filled_does_not_keep_new_nodes_empty():
+    model = stuck_while_filling()
+    model.filled["n6"] = 0.56
+    model.names += ["n7", "n8", "n9"]
+
+    model.settle()
+
+    assert (model.shares()["n6"], model.shares()["n7"]) == (4, 22)
+
+
+def test_a_cordoned_node_receives_no_further_batch():
+    model = stuck_while_filling()
+    model.states["n6"] = NodeState.CORDONED
+
+    assert "run `shardkv ctl uncordon n6`" in model.settle()[0]
+    assert model.owners.count(2) == 4
+
+
+def test_an_identical_node_replaces_a_dead_one_whose_disk_was_nearly_full():
+    model = model_of("n1 n2 n3 n4", data_gib=88, n1=100, n2=100, n3=100, n4=100)
+    model.dead.add("n3")
+
+    model.settle()
+
+    assert sorted(model.groups[1]) == ["n1", "n2", "n4"]
+
+
+def test_a_full_disk_does_not_take_the_spare_that_a_repair_will_need():
+    full = node("n2", has_disk_space=False, full_seconds=100.0)
+    view = cluster(node("n1"), full, node("n3", GONE / 2), node("n4"), group(in_contact=("n2",)))
+    growing = replace(view, growth=GrowthView(3, 1, frozenset({1}), frozenset({1})))
+
+    assert plan(growing, POLICY).step is None
+
+
+def test_a_cordoned_node_keeps_its_replica_when_its_disk_is_full():
+    model = model_of("n1 n2 n3 n4", data_gib=96, n3=100)
+    model.states["n3"] = NodeState.CORDONED
+
+    step, reasons = plan(model.view(), HealPolicy())
+
+    assert not isinstance(step, MoveReplica)
+    assert any(line.endswith("run `shardkv ctl replace 1:n3 n4`") for line in reasons)
+
+
 def test_a_filling_mark_without_missing_shards_is_cleared():
     model = InstantCluster("n1 n2 n3 n4 n5 n6")
     model.settle()
@@ -190,7 +247,9 @@ def with_data(view: ClusterView, *owners: int) -> ClusterView:
 
 
 def room_for(replicas: int, id: str = "") -> Volume:
-    return Volume(id, space_needed(replicas * 10 * GIB) + GIB, 100 * GIB, GIB)
+    return Volume(
+        id, space_needed(replicas * 10 * GIB, URGENT_COMPACTION_FACTOR) + GIB, 100 * GIB, GIB
+    )
 
 
 def test_a_repair_skips_a_node_on_which_the_replica_does_not_fit():
@@ -201,7 +260,7 @@ def test_a_repair_skips_a_node_on_which_the_replica_does_not_fit():
         return plan(with_data(cluster(*parts), 1, 1), POLICY)
 
     assert step_for(*nodes, lost).step is None
-    assert "n4 needs 25.2 GiB" in step_for(*nodes, lost).reasons[-1]
+    assert "n4 needs 21.2 GiB" in step_for(*nodes, lost).reasons[-1]
     assert step_for(*nodes, node("n5", volume=room_for(2)), lost).step.to == "n5"
 
 

@@ -4,9 +4,20 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.healing.cluster_view import GroupView, GrowthView, HealPolicy
+from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardkv.healing.cluster_view import (
+    EMPTY_VOLUME,
+    ClusterView,
+    GroupView,
+    GrowthView,
+    HealPolicy,
+)
+from shardkv.healing.heartbeats import Heartbeat
+from shardkv.healing.observations import ClusterObserver
 from shardkv.healing.planner import plan
 from shardkv.healing.step_types import DiscardGroups
+from shardkv.protocol.admin import Beat, FullBeat, Utilization
+from shardkv.protocol.placement import StorageBeat
 from tests.support.planner_views import cluster, group, member, node
 
 JOINED = group(1)
@@ -17,7 +28,7 @@ ALONE = group(2, "n1", "n1")
 
 
 def planned(unjoined, seconds, *, grows=True, owners=(1,), joined=JOINED, **facts):
-    nodes = [node(name, 0.0, (1, 1), (2, 2), unused=(2,)) for name in ("n1", "n2", "n3")]
+    nodes = [node(name, 0.0, (1, 1), (2, 2)) for name in ("n1", "n2", "n3")]
     nodes[1] = nodes[1]._replace(**facts)
     view = cluster(*nodes, joined, unjoined._replace(is_unjoined=True, unjoined_seconds=seconds))
     growth = GrowthView(3, 1, frozenset({1}), frozenset({1})) if grows else None
@@ -57,11 +68,11 @@ def test_the_advised_join_is_accepted_in_a_cluster_with_single_replicas():
 
 
 def test_a_group_stays_if_a_replica_has_held_a_shard():
-    assert planned(STUCK, 1e6, unused=()).step is None
+    assert planned(STUCK._replace(may_hold_data=True), 1e6).step is None
 
 
 def test_a_group_stays_until_its_nodes_are_upgraded():
-    step, reasons = planned(STUCK, 1e6, unused=(), volume=None)
+    step, reasons = planned(STUCK, 1e6, volume=None)
 
     assert step is None
     assert reasons[-1].endswith("n2 runs an older version; finish the upgrade")
@@ -69,3 +80,30 @@ def test_a_group_stays_until_its_nodes_are_upgraded():
 
 def test_no_group_is_discarded_while_the_cluster_is_bootstrapped():
     assert planned(STUCK, 1e6, owners=(0,), grows=False).step is None
+
+
+def polled(observer: ClusterObserver, now: float, *, unused: tuple[int, ...] | None) -> ClusterView:
+    """Return the view after a poll of n1, which has group 2. It is silent if `unused` is None."""
+    beat = FullBeat(Beat("n1", 1, 1, 1, 1, ((2, 1),), ()), Utilization(0, 0, "", ()), 0, "", 0)
+    reply = None if unused is None else Heartbeat.of(StorageBeat(beat, EMPTY_VOLUME, (), unused))
+    known = View(first_config(1), Directory(1, {}, {"n1": NodeAddresses("a", "b")}))
+    return observer.view({"n1": reply}, known, {}, frozenset(), HealPolicy(), now)
+
+
+@pytest.mark.parametrize("unused", [(), (2,)])
+def test_a_silent_node_keeps_its_last_report_on_whether_a_replica_is_used(unused):
+    observer = ClusterObserver(0.0)
+    polled(observer, 0.0, unused=unused)
+
+    group = polled(observer, 5.0, unused=None).group(2)
+
+    assert (group.unjoined_seconds, group.may_hold_data) == (5.0, not unused)
+
+
+def test_each_discard_doubles_the_pause_before_the_next_creation():
+    observer, pauses = ClusterObserver(0.0), []
+    for now in (10.0, 20.0, 30.0, 10_000.0):
+        observer.record_step(DiscardGroups((2,), 1, ""), cluster(), now)
+        pauses.append(polled(observer, now, unused=()).creation_backoff_seconds)
+
+    assert pauses == [2.0, 4.0, 8.0, 2.0]
