@@ -22,7 +22,7 @@ ASPECTS: Final = {
     **dict.fromkeys(("silent", "back"), "away"),
     **dict.fromkeys(("full", "roomy"), "room"),
     **dict.fromkeys(("slow", "quick"), "speed"),
-    **dict.fromkeys(("joined", "forgotten"), "registration"),
+    **dict.fromkeys(("seen", "forgotten"), "registration"),
 }
 """The aspect of a node that each state describes."""
 NORMAL_STATES: Final = ("back", "roomy", "quick")
@@ -196,7 +196,8 @@ def disk_event(node: str, what: str, *key: int) -> Event:
 
 def joined_event(node: str, *key: int) -> Event:
     """Return the event for a node that has registered with the controller."""
-    return _node_event(node, "joined", "has joined the cluster", *key)
+    # Released programs know this event as "seen".
+    return _node_event(node, "seen", "has joined the cluster", *key)
 
 
 def forgotten_event(node: str, *key: int) -> Event:

@@ -185,8 +185,8 @@ class Migration:
             "from": self.sources,
             "to": self.destinations,
             # These fields have been in shard events since they described a single group.
-            "gid": self.destinations[0] if len(self.destinations) == 1 else None,
-            "other": self.sources[0] if len(self.sources) == 1 else None,
+            "gid": self.destinations[0],
+            "other": next(iter(self.sources), None),
             "phase": "serving" if outcome == "finished" else "arriving",
         }
 

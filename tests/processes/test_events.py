@@ -66,6 +66,7 @@ def test_join_decision_and_migration_are_logged_without_a_viewer(tmp_path: Path)
 
         for log in (events(cluster, "n1"), *map(saved, ("n1", "n2", "n4"))):
             (join,) = [e for e in log if e["text"] == "n4 has joined the cluster"]
+            assert join["is"] == "seen"
             (decision,) = [e for e in log if e["text"].startswith("rebalancing: create group")]
             (summary,) = [e for e in log if e["kind"] == "shard"]
             assert join["at"] < decision["at"] < summary["at"]

@@ -13,6 +13,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from raft.histogram import BOUNDS_US, Histogram
+from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.errors import LockTimeout
 from shardkv.http.metrics import _node_metrics, buckets_of
 from shardkv.protocol.admin import percentile_ms
@@ -54,7 +55,9 @@ def test_a_node_that_lost_its_replicas_is_not_ready() -> None:
     status = node("n1")._replace(config_number=1)
 
     async def ready(*owed: int) -> float:
-        families = {family.name: family for family in _node_metrics(status, owed)}
+        records = dict.fromkeys(owed, GroupRecord(b"u" * 16, 1, (GroupMember("n1", ""),)))
+        view = View(first_config(1), Directory(1, records))
+        families = {family.name: family for family in _node_metrics(status, view)}
         return float(families["shardkv_ready"].samples[0].value)
 
     assert (asyncio.run(ready()), asyncio.run(ready(1))) == (1.0, 0.0)
