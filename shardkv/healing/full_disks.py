@@ -5,6 +5,8 @@ pauses. A node gives up one replica at a time, and then has a while to reclaim t
 moves only where it fits with headroom (`preconditions.py`), so a move cannot fill its target.
 """
 
+from functools import partial
+
 from shardctrler.types import CONTROLLER
 from shardkv.healing.cluster_view import GroupView
 from shardkv.healing.context import PlanningContext
@@ -21,29 +23,37 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
         return None
     if group.wiped or not all(context.is_running(member.node) for member in group.voters):
         return None  # The repair may need the only node with space, and matters more.
-    # Moving the leader would take a leadership transfer first, so it goes last.
-    source = min(full, key=lambda m: (not context.is_active(m.node), m.node == group.leader))
-
-    def propose(excluded: frozenset[str]) -> MoveReplica | None:
-        reason = f"the disk of {source.node} is full"
-        for to in filter(context.is_active, context.targets(group, source.node, (), excluded)):
-            return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
-        return None
-
-    step, objections = first_allowed(context, propose)
+    # Moving the leader would take a leadership transfer first, so it goes last. Each full voter is
+    # tried, because the nodes with space may be in the failure domain of only one of them.
+    proposals = [
+        first_allowed(context, partial(_relief, context, group, source))
+        for source in sorted(
+            full, key=lambda m: (not context.is_active(m.node), m.node == group.leader)
+        )
+    ]
+    step, objections = next((one for one in proposals if one.step is not None), proposals[0])
     if step is None:
         cause = f" ({objections[0].reason})" if objections else ""
         context.reasons.append(_advice(context, group, full, cause))
-    elif context.view.growth is None or not context.is_active(source.node):
+    elif context.view.growth is None or not context.is_active(step.source):
         context.reasons.append(
             f"{group_name(group.gid)}: {step.reason}; run `shardkv ctl replace "
             f"{group.gid}:{step.source} {step.to}`"
         )
-    elif not _is_giving_up_replica(context, source.node) and not context.is_at_repair_limit(
+    elif not _is_giving_up_replica(context, step.source) and not context.is_at_repair_limit(
         group_name(group.gid)
     ):
-        waited = context.nodes[source.node].full_seconds
+        waited = context.nodes[step.source].full_seconds
         return context.after_delay(step, context.policy.stable_seconds - waited)
+    return None
+
+
+def _relief(
+    context: PlanningContext, group: GroupView, source: MemberStatus, excluded: frozenset[str]
+) -> MoveReplica | None:
+    reason = f"the disk of {source.node} is full"
+    for to in filter(context.is_active, context.targets(group, source.node, (), excluded)):
+        return MoveReplica(group.gid, group.leader, source.node, source.replica, to, reason)
     return None
 
 

@@ -20,7 +20,7 @@ from shardkv.cli.configuration import updated_replication_factors
 _ADVICE: Final = re.compile(
     r"`shardkv (ctl (?!plan|recover plan)[^`]+)`"
     r"|\b(add (?:a node|nodes|\d+ (?:more )?nodes?))"
-    r"|\b(free (?:some|disk) space|enlarge)"
+    r"|(?<!enough )\b(free (?:some|disk) space|enlarge)"
     r"|\b(peer address|finish the upgrade)"
 )
 

@@ -33,6 +33,7 @@ ROUNDS_MAX: Final = 20
 HARMLESS_ROUNDS_MAX: Final = 2
 """The operator follows this much advice, at most, if the only problem is an imbalance."""
 STORY_LINES_MAX: Final = 60
+_FULL_DISKS: Final = re.compile("short of disk space|not enough free disk space")
 
 
 class Result(NamedTuple):
@@ -56,6 +57,7 @@ class _Attempt(NamedTuple):
     action: str
     nodes: list[str]
     problems: list[Problem]
+    adds_space: bool  # It adds nodes because disks are full.
 
 
 class _Failed(Exception):
@@ -236,6 +238,10 @@ class _Runner:
             return Violation(checks.STUCK, stuck[0].text)
         if advice and (self._attempt(advice[0]) in followed or len(followed) == ROUNDS_MAX):
             return Violation(checks.ADVICE, f'{problems[0].text} in spite of "{advice[0]}"')
+        if followed and followed[-1].adds_space:
+            full = [problem for problem in problems if problem.full_group]
+            if full and full == [one for one in followed[-1].problems if one.full_group]:
+                return Violation(checks.ADVICE, f"{full[0].text} although nodes were added")
         needs_advice = [p for p in problems if not (p.is_harmless and self._reports())]
         if needs_advice and not advice:
             return Violation(checks.ADVICE, f"there is none, although {needs_advice[0].text}")
@@ -245,7 +251,8 @@ class _Runner:
         actions, problems = advice_in(line), self._problems()
         action = actions[self._world.scenario.preference % len(actions)]
         harmful = [problem for problem in problems if not problem.is_harmless]
-        return _Attempt(action, _nodes_named_in(line), harmful or problems)
+        adds_space = action.startswith("add ") and bool(_FULL_DISKS.search(line))
+        return _Attempt(action, _nodes_named_in(line), harmful or problems, adds_space)
 
     def _advice(self) -> list[str]:
         """Return the lines with advice, if there are problems."""

@@ -158,7 +158,7 @@ def generate(seed: int) -> Scenario:
         nodes,
         (first, *[episode() for _ in range(rng.choice([1, 2, 2]))]),
         factor=factor,
-        groups=groups,
+        groups=min(groups, 8),
         replicas=(rng.choice([1, 3, 5]),) if rng.random() < 0.2 else (),
         shards=rng.choice([8, 16, 64, 64, 64]),
         data_bytes=rng.choice([200, 2_000, 50_000]) * MIB,

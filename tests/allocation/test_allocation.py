@@ -8,7 +8,7 @@ from tests.allocation.model import Disk, Node
 from tests.allocation.runner import simulate
 from tests.allocation.scenario import Event, NodeSpec, Scenario, generate
 
-QUICK_SEEDS = (1, 7, 15, 20, 97, 275, 1139)
+QUICK_SEEDS = (1, 7, 15, 20, 97, 275, 1139, 2421)
 """Together these catch every mutation in `tests/scorecard/allocation.py`."""
 NODE = NodeSpec()
 
@@ -31,6 +31,12 @@ SCRIPTS = {
     "five replicas": scenario(5, join())._replace(replicas=(5,)),
     "a node returns": scenario(6, Event(0, "return while replaced", "n6", 5))._replace(groups=2),
     "all disks are full": scenario(3, Event(0, "fill all", amount=0.96))._replace(preference=-1),
+    "all disks are full, in three zones": Scenario(
+        0,
+        tuple(NodeSpec(zone=zone) for zone in "bca"),
+        ((Event(0, "fill all", amount=0.96),),),
+        preference=-1,
+    ),
     "one replica": scenario(1, join())._replace(factor=1),
 }
 
@@ -80,6 +86,7 @@ def test_tolerance_counts_the_failures_that_a_group_survives(
         ("if that is permanent, run `shardkv ctl forget n4`", ["ctl forget n4"]),
         ("group 1 has 3 of 5 replicas: add 2 nodes", ["add 2 nodes"]),
         ("free some space, delete keys or add a node", ["free some space", "add a node"]),
+        ("not enough free disk space on the leader", []),
         ("n1 gets no response from n4; check its peer address", ["peer address"]),
         ("`shardkv ctl plan` shows the planned repair", []),
     ],
