@@ -18,7 +18,7 @@ Invariants:
   keeps its place in the layout, so no new group replaces it. A node from which an operator has just
   removed a replica receives nothing for a while.
 - *The rules do not undo each other.* The layout ignores load, and shard placement ignores
-  leadership and moves no replica.
+  leadership and moves no replica. It takes no shard from a filling group, which would be refilled.
 """
 
 from collections.abc import Sequence
@@ -285,12 +285,13 @@ def _shard_moves(
     view, kinds = context.view, context.view.measurements.by_kind()
     others = next((samples for name, samples in kinds.items() if name != kind), ())
     tolerance = _tolerances(context)
+    filling = view.growth.filling if view.growth is not None else frozenset()
     # Unlike a node, a pair of groups cannot be excluded after an objection.
     barred = [
         (source, to)
         for source, before in tolerance
         for to, after in tolerance
-        if before != after and not after.covers(before)
+        if source in filling or (before != after and not after.covers(before))
     ]
     moves = plan_moves(
         view.owners,

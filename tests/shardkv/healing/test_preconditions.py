@@ -199,6 +199,14 @@ def test_a_group_that_cannot_be_filled_does_not_keep_new_nodes_empty():
     assert (model.shares()["n6"], model.shares()["n7"]) == (4, 22)
 
 
+def test_hot_shards_do_not_leave_a_group_that_would_then_be_filled_again():
+    model = stuck_while_filling()
+    model.filled["n6"] = 0.56
+    model.measurements = Measurements(load=((1000.0,) * 4 + (1.0,) * 60,))
+
+    assert plan(model.view(), HealPolicy()).step is None
+
+
 def test_a_cordoned_node_receives_no_further_batch():
     model = stuck_while_filling()
     model.states["n6"] = NodeState.CORDONED
