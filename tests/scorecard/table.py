@@ -2,6 +2,7 @@
 
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import (
+    allocation,
     authenticated_cluster,
     change_tracking,
     coordination,
@@ -80,6 +81,7 @@ def rows() -> list[Row]:
         *deletions.rows(),
         *failover.rows(),
         *healing.rows(),
+        *allocation.rows(),
         *redis_gateway.rows(),
         *pacing.rows(),
         *permissions.rows(),

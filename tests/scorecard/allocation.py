@@ -1,0 +1,46 @@
+"""Scorecard rows for the safety of automatic steps, which the allocation simulator must catch."""
+
+import pytest
+
+from shardkv.healing.fault_tolerance import FaultTolerance
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+QUICK_SEEDS = tests(
+    "tests/allocation/test_allocation.py::test_a_generated_cluster_recovers_without_harm"
+)
+
+
+def ignore_fault_tolerance(patch: pytest.MonkeyPatch) -> None:
+    Edit("shardkv.healing.group_count", "max([growth.copies, *sizes])", "growth.copies")(patch)
+    patch.setattr(FaultTolerance, "covers_nodes", lambda self, other: True)
+    patch.setattr(FaultTolerance, "covers", lambda self, other: True)
+
+
+def rows() -> list[Row]:
+    return [
+        Row("V21", "data moves to a disk on which it does not fit",
+            Edit("shardkv.healing.preconditions", "*_check_space(context, effect),", ""),
+            ("test",), QUICK_SEEDS),
+        Row("V22", "a replica goes to a node whose peer links were not tested",
+            Edit("shardkv.healing.preconditions", "() if effect is None else effect.links", "()"),
+            ("test",), QUICK_SEEDS),
+        Row("V23", "a replica of a half-created group makes its node unready",
+            Edit("shardkv.diagnosis.readiness", "        return False", "        return True"),
+            ("test",), QUICK_SEEDS),
+        Row("V24", "a half-created group is never discarded",
+            Edit("shardkv.healing.planner", "unjoined_groups.next_discard_step(context),", ""),
+            ("test",), QUICK_SEEDS),
+        Row("V25", "shards move to a group with less fault tolerance",
+            ignore_fault_tolerance, ("test",), QUICK_SEEDS),
+        Row("V26", "groups are created for the nodes that remain during an outage",
+            Edit("shardkv.healing.group_count", "absent, needed = absent_nodes(context, layout),",
+                 "absent, needed = [],"),
+            ("test",), QUICK_SEEDS),
+        Row("V27", "an added node does not relieve full disks",
+            Edit("shardkv.healing.full_disks", "if not full or group.gid", "if True or group.gid"),
+            ("test",), QUICK_SEEDS),
+        Row("V28", "a cluster with one or two replicas never rebalances",
+            Edit("shardkv.healing.steps", "few_copies=True,", "few_copies=False,"),
+            ("test",), QUICK_SEEDS),
+    ]  # fmt: skip
