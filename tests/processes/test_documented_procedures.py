@@ -232,7 +232,7 @@ class Reader:
                 process.poll()  # reap it, so that the page's shell sees no zombie
             if matches(prints, said):
                 return
-            early = re.search("no node|is not responding", done.stdout)
+            early = re.search("no node|is not responding|may still be starting", done.stdout)
             assert (early or self.patient) and time.monotonic() < deadline, (
                 f"$ {line}\nprinted\n{done.stdout}and the page says\n" + "\n".join(prints)
             )
