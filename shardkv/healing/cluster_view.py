@@ -97,6 +97,7 @@ class NodeView(NamedTuple):
     avoided: bool = False  # creating a replica on it failed recently
     busy: float | None = None  # event loop utilization; None if not reported
     waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
+    is_slow: bool = False  # a leadership that the healer gave it has recently saturated it
     machine: str = ""  # the machine ID; "" if unknown
     place: Place = ()
     volume: Volume | None = EMPTY_VOLUME  # None if its version does not report one

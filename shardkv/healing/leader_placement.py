@@ -24,6 +24,10 @@ node at or below `TARGET_UTILIZATION`, so they never raise P. Between two steps 
 consolidation reduces the number of groups that are not at their home, and spreading, which moves
 only whole copysets, reduces the sum of the squared copyset counts by at least 2.
 
+That argument assumes that a group costs the same on every node. On a slower node, such as one with
+a smaller CPU quota, it costs more. A node that needed relief right after it was given a group
+therefore gets no more by consolidation or spreading, for a period that doubles each time.
+
 Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core, or
 for a CPU quota that it shares with other nodes, another node on that machine would be no faster.
 """
@@ -51,6 +55,7 @@ class LoopLoad(NamedTuple):
     waited: float = 0.0  # time spent waiting for a CPU core or a shared CPU quota
     machine: str = ""  # "" if unknown
     is_eligible: bool = True  # eligible to lead: its disk is neither full nor slow
+    is_slow: bool = False  # it recently needed relief from a group that it had just been given
 
 
 class LedGroup(NamedTuple):
@@ -159,7 +164,7 @@ def _consolidating_transfers(
 
 
 def _is_eligible(node: str, loops: Mapping[str, LoopLoad]) -> bool:
-    return node in loops and loops[node].is_eligible
+    return node in loops and loops[node].is_eligible and not loops[node].is_slow
 
 
 def _spreading_transfers(
@@ -189,6 +194,7 @@ def _candidates(copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> I
         busy = loops[node].busy
         if (
             busy is not None
+            and not loops[node].is_slow
             and busy + work <= TARGET_UTILIZATION
             and all(node in group.successors for group in copyset)
         ):

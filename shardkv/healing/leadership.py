@@ -58,6 +58,7 @@ def placement_transfers(
             and node.has_disk_space
             and node.is_disk_fast
             and context.is_active(node.node),
+            is_slow=node.is_slow,
         )
         for node in context.view.nodes
         if context.is_alive(node.node)

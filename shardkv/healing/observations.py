@@ -6,6 +6,7 @@ performs no I/O.
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Final, NamedTuple
 
 from raft.types import GroupId
@@ -27,6 +28,7 @@ from shardkv.healing.cluster_view import (
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.growth import usable_nodes
 from shardkv.healing.heartbeats import BEAT_SECONDS, Heartbeat
+from shardkv.healing.leader_placement import SATURATED
 from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
@@ -48,6 +50,10 @@ AVOID_SECONDS: Final = 60.0
 """How long a node is not chosen as a target after creating a replica on it failed."""
 BACKOFF_SECONDS: Final = 5.0
 """The backoff for a group after a step failed, so that it does not block other groups."""
+RELIEF_SECONDS: Final = 60.0
+"""A node that needs relief this soon after it was given a leadership counts as slow."""
+SLOW_SECONDS: Final = 600.0
+"""How long it counts as slow the first time."""
 CREATION_BACKOFF_SECONDS: Final = 2.0
 CREATION_BACKOFF_SECONDS_MAX: Final = 3600.0
 """Each discard doubles the pause before the next creation, because each attempt uses up IDs."""
@@ -91,6 +97,9 @@ class ClusterObserver:
         self.left_at: dict[tuple[int, str], float] = {}
         self._removing: dict[int, str] = {}  # the voter of each group that this healer is removing
         self._places: dict[str, Place] = {}  # remembered while a node is down
+        self._given_at: dict[str, float] = {}  # when the healer last gave each node a leadership
+        self._slow_seconds: dict[str, float] = {}
+        self._slow_until: dict[str, float] = {}
         self._unjoined_since: dict[int, float] = {}
         self._used: dict[str, set[int]] = {}  # the groups in which each node may hold data
         self._next_creation_at, self._creation_backoff = now, CREATION_BACKOFF_SECONDS
@@ -152,6 +161,9 @@ class ClusterObserver:
                 change = StartedChange((to,), (replica,), _next_id(view, gid), is_live)
                 self.started_changes[gid], self._removing[gid] = change, source
             case LeaderTransfer() | GatherLeaders():
+                if isinstance(step, LeaderTransfer):
+                    self._note_relief(view.node(step.leader), now)
+                self._given_at[step.to] = now
                 self.transferred_at = now
                 self.transferred_to |= dict.fromkeys(gids_of(step), step.to)
             case AbortChange(blamed=blamed) if blamed:
@@ -166,6 +178,14 @@ class ClusterObserver:
             case CreateGroups():
                 # If a group's first node dies unseen, its ID must still not be used again.
                 self._unjoined_since = dict.fromkeys(gids_of(step), now) | self._unjoined_since
+
+    def _note_relief(self, source: NodeView | None, now: float) -> None:
+        """Mark a node as slow if it is saturated so soon after it was given a leadership."""
+        if source is None or (source.busy or 0.0) < SATURATED:
+            return
+        if now - self._given_at.pop(source.node, -inf) < RELIEF_SECONDS:
+            seconds = self._slow_seconds.get(source.node, SLOW_SECONDS / 2) * 2
+            self._slow_seconds[source.node], self._slow_until[source.node] = seconds, now + seconds
 
     def _group_views(
         self,
@@ -261,6 +281,7 @@ class ClusterObserver:
         return seen._replace(
             busy=work.busy / 1000,
             waited=work.waited / 1000,
+            is_slow=now < self._slow_until.get(node, -inf),
             machine=work.machine,
             place=self._places[node],
             is_new=bool(full.new),
