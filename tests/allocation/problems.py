@@ -115,7 +115,7 @@ def _imbalance(cluster: Cluster, is_uniform: bool) -> Iterator[Problem]:
     nothing_prevents = (
         is_uniform
         and len(cluster.sizes) >= 64
-        and len(in_service) == len(active)
+        and len(in_service) == len(active) >= factors.default  # New groups get at least that many.
         and len({len(g.voters) for g in groups} | {factors.of(g.gid) for g in groups}) == 1
         and len(set(Counter(node.zone for node in active).values())) == 1
         and len({node.disk for node in active}) == len(active)
