@@ -55,8 +55,11 @@ MISSING_REPLICA_SECONDS: Final = 5.0
 WAIT_SECONDS: Final = 0.2
 CHECK_SECONDS: Final = 4.0
 """The timeout for the healer's check of a move, which includes a test of the network."""
-OBJECTION_SECONDS: Final = 15.0
-"""How long a running drain asks again about rejected targets, which may just have restarted."""
+OBJECTION_SECONDS: Final = 30.0
+"""How long a drain asks again about rejected targets.
+
+After a node has restarted at another IP address, its peers need a while to reconnect.
+"""
 
 
 class Drain:
@@ -141,7 +144,11 @@ class Drain:
             moves = planned_moves(self._nodes, cluster)
             if not isinstance(moves, Refuse):
                 if not any([await self._is_rejected(move, cluster.seen) for move in moves]):
+                    self._blocked_since = None
                     return moves, cluster
+            elif self._may_ask_again():
+                self._objections.clear()
+                self._reporter.report_wait(moves.reason)
             elif not moves.busy or self._clock() >= until:
                 raise self._refusal_error(moves, cluster)
             await asyncio.sleep(WAIT_SECONDS)
@@ -203,9 +210,11 @@ class Drain:
             return str(error)
 
     def _may_ask_again(self) -> bool:
+        if not self._objections:
+            return False
         if self._blocked_since is None:
             self._blocked_since = self._clock()
-        return bool(self._objections) and self._clock() - self._blocked_since < OBJECTION_SECONDS
+        return self._clock() < min(self._blocked_since + OBJECTION_SECONDS, self._deadline)
 
     def _apply_grace_period(self, step: ReplicaMoveStep | AwaitingReplicas) -> ReplicaMoveStep:
         if not isinstance(step, AwaitingReplicas):

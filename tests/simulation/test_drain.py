@@ -572,3 +572,16 @@ def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy)
         assert scene.voters() == [["n1", "n2", "n5"]] * 2
 
     play(story, "-----", policy)
+
+
+def test_a_drain_waits_for_a_link_that_recovers() -> None:
+    async def story(scene: Scene) -> None:
+        scene.cluster.network.cut("n4", "n2")
+        await asyncio.sleep(3)
+        asyncio.get_running_loop().call_later(10, scene.cluster.network.heal)
+
+        await scene.drain("n3")
+
+        assert scene.voters() == [["n1", "n2", "n4"]] * 2
+
+    play(story, "----", NO_HEALING)
