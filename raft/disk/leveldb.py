@@ -190,7 +190,7 @@ class LevelDB:
         self._worker = Worker(f"leveldb-{path.name}")
         self._preallocator = WalPreallocator(path)
         self._buffer = WriteBuffer()
-        self._priority_check_at: float = options.write_buffer_bytes // 2  # see `_check_priority`
+        self._priority_check_at = options.write_buffer_bytes / 2  # see `_check_priority`
         self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
         self._reclaimer = Reclaimer(path, self._db, self._worker, self._submit_buffer, self._guard)
@@ -669,7 +669,7 @@ class LevelDB:
         that flush, this method therefore looks for it after every MiB.
         """
         if self.space.written >= self._priority_check_at:
-            self._priority_check_at = self.space.written + MIB
+            self._priority_check_at = float(self.space.written + MIB)
             with contextlib.suppress(OSError):  # not a storage failure
                 lower_thread_priority()
 
