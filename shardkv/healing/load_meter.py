@@ -3,8 +3,8 @@
 Raft, the store and all connections of a node run on one event loop, so a node can use at most one
 core. Its utilization determines whether it can lead several groups (`leader_placement.py`).
 
-A CPU quota can limit a node to less than that (`cpu_quotas.py`). A quota stops idle and busy nodes
-alike, so utilization is relative to the time in which the node was allowed to run. Beyond that, it
+A CPU quota can limit a node to less than that (`cpu_quotas.py`). A quota also throttles idle nodes,
+so utilization is relative to the time in which the node was allowed to run. Beyond that, it
 matters whether other nodes share the quota:
 
 - With a quota of its own, a node is at least as busy as the fraction of the quota that it uses. It
