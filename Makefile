@@ -28,7 +28,7 @@ HASH := \#
 export PIP_CONSTRAINT := file://$(subst $(SPACE),%20,$(subst $(HASH),%23,$(subst %,%25,$(CURDIR))))/constraints.txt
 export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
 
-.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate robustness allocation ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench clean help
+.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-sim release-rest release-tests-again scorecard-check simulate robustness allocation ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench clean help
 .DEFAULT_GOAL := all
 
 all: $(STAMP)  ## install shardkv into .venv
@@ -108,7 +108,7 @@ RETRY := -p tests.support.retries --last-failed --last-failed-no-failures none
 test-again: $(DEV_STAMP)  ## retry the process and socket tests that failed in the last run
 	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
-release-check:  ## run every suite (about two hours) and print a summary
+release-check:  ## run every suite (about three hours) and print a summary
 	CI=true .ci/run all
 
 RELEASE_TESTS := $(LIMIT) $(RELEASE_SECONDS_MAX) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \
@@ -128,10 +128,12 @@ $(VENV)/.queues: $(DEV_STAMP) Makefile
 release-tests: $(VENV)/.frames $(VENV)/.queues  ## run the tests marked `release`
 	$(RELEASE_TESTS) -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
 
-# CI runs the release tests in two halves.
+# CI runs the release tests in three parts. A single file of simulations can take longer than all others
+# together, so the workers share those files.
 release-real: PYTEST_ARGS := tests/processes
-release-rest: PYTEST_ARGS := --ignore=tests/processes
-release-real release-rest: release-tests
+release-sim: PYTEST_ARGS := --dist worksteal tests/simulation
+release-rest: PYTEST_ARGS := --ignore=tests/processes --ignore=tests/simulation
+release-real release-sim release-rest: release-tests
 
 release-tests-again: $(VENV)/.frames $(VENV)/.queues  ## like `test-again`, after `release-tests`
 	$(RELEASE_TESTS) $(RETRY) $(PYTEST_ARGS)

@@ -48,7 +48,7 @@ def play(directory: Path, *shift: str, fails: str = "") -> tuple[int, dict[str, 
 @pytest.mark.slow
 def test_every_ci_job_runs_in_at_least_one_shift(tmp_path: Path) -> None:
     status, everything = play(tmp_path, "all")
-    shifts = [play(tmp_path, shift)[1] for shift in "1234"]
+    shifts = [play(tmp_path, shift)[1] for shift in "12345"]
 
     assert status == 0
     assert len(everything) > 12
@@ -62,7 +62,7 @@ def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
     status, played = play(tmp_path)
 
     assert status == 0
-    assert played in [play(tmp_path, shift)[1] for shift in "1234"]
+    assert played in [play(tmp_path, shift)[1] for shift in "12345"]
 
 
 @pytest.mark.slow

@@ -3,6 +3,8 @@
 import socket
 from pathlib import Path
 
+import pytest
+
 from shardkv.version import __version__
 from tests.support.processes import ForkServer, is_running, wait_for
 from tests.support.progress import Progress
@@ -37,4 +39,19 @@ def test_progress_reports_completed_and_long_running_tests() -> None:
         if test != "a":
             progress.pytest_runtest_logfinish(test)
 
-    assert said == ["30 s: 1 of 3 tests; under way: a (29 s)"]
+    assert said == ["30 s: 1 of 3 tests; running: a (29 s)"]
+
+
+def test_progress_names_the_latest_failures() -> None:
+    said = list[str]()
+    progress = Progress(said.append, is_shared=False, clock=lambda: 0.0)
+    progress.pytest_xdist_node_collection_finished(None, "abcde")  # type: ignore[arg-type]
+
+    for test in "abcde":
+        outcome = "passed" if test == "d" else "failed"
+        report = pytest.TestReport(test, ("", 0, ""), {}, outcome, None, "call")  # type: ignore[arg-type]
+        progress.pytest_runtest_logreport(report)
+        progress.pytest_runtest_logfinish(test)
+    progress.report()
+
+    assert said == ["0 s: 5 of 5 tests, 4 failed (b, c, e)"]

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 EACH_SECONDS: Final = 20.0
 LONG_SECONDS: Final = 10.0
 """A test that has been running for this long is reported by name."""
+FAILURES_NAMED: Final = 3
 
 
 class Progress:
@@ -35,7 +36,8 @@ class Progress:
         self._say, self._clock = say, clock
         self._began = self._said = clock()
         self._running: dict[str, float] = {}
-        self._total = self._done = self._failed = 0
+        self._total = self._done = 0
+        self._failed: list[str] = []
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True) if is_shared else None
 
@@ -63,23 +65,25 @@ class Progress:
         self._running[nodeid] = self._clock()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._failed += report.failed
+        if report.failed:
+            self._failed.append(report.nodeid)
 
     def pytest_runtest_logfinish(self, nodeid: str) -> None:
         self._running.pop(nodeid, None)
         self._done += 1
 
     def report(self) -> None:
-        """Print the current progress."""
+        """Print the current progress. It names failures, because a killed run has no summary."""
         now = self._said = self._clock()
         line = f"{now - self._began:.0f} s: "
         line += f"{self._done} of {self._total} tests" if self._total else "looking for the tests"
-        line += f", {self._failed} failed" if self._failed else ""
+        if self._failed:
+            line += f", {len(self._failed)} failed ({', '.join(self._failed[-FAILURES_NAMED:])})"
         long = sorted((began, test) for test, began in list(self._running.items()))
         named = [
             f"{test} ({now - began:.0f} s)" for began, test in long if now - began >= LONG_SECONDS
         ]
-        self._say(line + ("; under way: " + ", ".join(named) if named else ""))
+        self._say(line + ("; running: " + ", ".join(named) if named else ""))
 
     def _watch(self) -> None:
         while not self._over.wait(EACH_SECONDS):
