@@ -33,26 +33,28 @@ def rows_between(
         raw = db.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
         if reverse:
             return large.resolve_rows(_scan_backward(raw, lo, hi, fail), fail)
-        rows = db.iterator(start=lo, stop=hi, verify_checksums=True, fill_cache=fill_cache)
-        return large.resolve_rows(_scan_forward(rows, raw, lo, fail), fail)
+        rows = db.iterator(start=lo, verify_checksums=True, fill_cache=fill_cache)
+        return large.resolve_rows(_scan_forward(rows, raw, lo, hi, fail), fail)
     except plyvel.Error as error:
         fail(error)
 
 
 def _scan_forward(
-    rows: "plyvel.Iterator", raw: "plyvel.RawIterator", lo: bytes, fail: OnError
+    rows: "plyvel.Iterator", raw: "plyvel.RawIterator", lo: bytes, hi: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in key order, and fail if any cannot be read.
 
     plyvel's iterator checks LevelDB's status only when it has a row, so at an unreadable table it
     ends as if there were no more rows (observed with plyvel 1.5.1). A raw iterator always checks
-    the status, so one is used at the end to seek to the next row.
+    the status, so one repeats the last step if `rows` ends. Usually a row beyond `hi` ends the scan
+    instead. That saves the second seek, which would skip the same tombstones again.
     """
     last = None
     try:
         for row in rows:
+            if (last := row[0]) >= hi:
+                return
             yield row
-            last = row[0]
         raw.seek(lo if last is None else last + b"\0")
     except plyvel.Error as error:
         fail(error)
