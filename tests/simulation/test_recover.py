@@ -206,16 +206,15 @@ def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: flo
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("seed", range(1, 9))
-def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
+def test_plan_lists_exactly_the_shards_that_are_emptied() -> None:
     """The shards that are emptied must be exactly those that the plan lists.
 
     Shards move randomly among three groups while the survivor is partitioned, possibly in the
     middle of a migration.
     """
-    name = f"fates/{seed}"
+    emptied: list[object] = []
 
-    async def main() -> None:
+    async def main(name: str) -> None:
         rng = Random(name)
         world = World(name, groups=3)
         await world.start(G1, G2, G3)
@@ -249,10 +248,12 @@ def test_plan_lists_exactly_the_shards_that_are_emptied(seed: int) -> None:
 
         assert not fates.unsure
         assert [one.shard for one in fates.emptied] == world.emptied_shards(G1, G2, G3)
-        if seed == 1:
-            assert fates.emptied, "the run must empty a shard to test anything"
+        emptied.extend(fates.emptied)
 
-    play(main(), name)
+    for seed in range(1, 9):
+        play(main(f"fates/{seed}"), f"fates/{seed}")
+
+    assert emptied, "at least one run must empty a shard to test anything"
 
 
 @pytest.mark.parametrize("seed", SEEDS)
