@@ -12,7 +12,7 @@ from labrpc.errors import CannotListen
 from labrpc.grpc import addresses, options, reflection, wire_pb2
 from labrpc.grpc.accepted_sockets import AcceptedSockets
 from labrpc.grpc.authorization import Authorizer
-from labrpc.grpc.direct import DirectPort
+from labrpc.grpc.direct_port import DirectPort
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.in_flight import PortInFlight
 from labrpc.grpc.kv import KV_SERVICE, KvAuthorizer, kv_service
@@ -203,11 +203,11 @@ class GrpcServer:
             connections_max=self._limits.connections_max,
         )
         try:
-            await direct.open(host)
+            await direct.open(host, bound)
         except OSError as error:
             log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
         else:
-            self._wire.direct, self._wire.port = direct, str(bound)
+            self._wire.direct = direct
 
     async def set_serving(self, serving: bool) -> None:
         """Set the health check status of the whole port (the name "") and of each service."""

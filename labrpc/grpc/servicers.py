@@ -14,7 +14,8 @@ from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Authorizer, PeerInfo
-from labrpc.grpc.direct import LARGE_BYTES, DirectPort
+from labrpc.grpc.direct import LARGE_BYTES
+from labrpc.grpc.direct_port import DirectPort
 from labrpc.grpc.handshake import CREDENTIAL_BYTES_MAX, PROTOCOL_VERSION, Identity, Violation
 from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
@@ -78,8 +79,8 @@ class WireServices:
         self.call_handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         self.named_frame_handler: NamedFrameHandler | None = None
-        self.port = ""
-        """The port number of these services."""
+        self.fallback_streams = 0
+        """The number of open streams that asked for a direct connection and have not got one."""
         self.address = ""
         """The address that this process advertises for the port."""
         self.frames_received = 0
@@ -193,9 +194,10 @@ class WireServices:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(peer.sender)
         hello.address = self.address
-        offer, wants_direct = None, peer.direct and self._is_own_port(peer.target)
-        if wants_direct and self.direct is not None and self.direct.has_capacity:
-            offer = self.direct.offer()
+        offer = None
+        if peer.direct and self.direct is not None:
+            offer = await self.direct.offer(peer.target)
+        if offer is not None:
             hello.direct_port, hello.direct_key = offer.number, offer.key
         try:
             await context.write(wrap(hello).SerializeToString())
@@ -209,13 +211,6 @@ class WireServices:
         finally:
             if offer is not None:
                 offer.close()
-
-    def _is_own_port(self, target: str) -> bool:
-        """Return whether the peer dialed this port itself, not a proxy or a mapped port.
-
-        A direct connection would bypass the proxy or mapping.
-        """
-        return target.rpartition(":")[2] == self.port
 
     def _on_message(self, sender: str, message: bytes) -> None:
         if len(message) >= LARGE_BYTES and (only := only_field(FRAMES, message)) is not None:

@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -13,17 +12,14 @@ import uvloop
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.grpc import diagnosis, dialer, direct
-from labrpc.grpc.direct import KEY_BYTES, DirectConnection, DirectPort, NoDirectWay, connect
-from labrpc.grpc.transport import GrpcTransport
-from labrpc.limits import MESSAGE_BYTES_MAX, PortLimits
-from labrpc.transport import Address
+from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
+from labrpc.grpc.direct_port import DirectPort
+from labrpc.limits import MESSAGE_BYTES_MAX
+from tests.support.direct import HOST, pair
 from tests.support.seeds import some
 from tests.support.wire import (
-    CLUSTER,
-    LOOPBACK,
     SOON,
     Fake,
-    Wire,
     client,
     closed_port,
     outcome,
@@ -35,8 +31,6 @@ from tests.support.wire import (
 pytestmark = pytest.mark.retryable
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
-HOST = "127.0.0.1"
-PATIENCE = (SOON, SOON)
 
 
 @pytest.fixture(params=some([None, uvloop.new_event_loop]), ids=["asyncio", "uvloop"])
@@ -60,21 +54,6 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 async def echo(body: bytes) -> bytes:
     return body
-
-
-@asynccontextmanager
-async def pair() -> AsyncIterator[tuple[DirectConnection, DirectConnection]]:
-    """Yield the dialing and the accepting end of a direct connection."""
-    port = DirectPort(None)
-    await port.open(HOST)
-    offer = port.offer()
-    here = await connect(HOST, offer.number, offer.key, None, PATIENCE)
-    try:
-        yield here, await offer.connection()
-    finally:
-        here.abort()
-        offer.close()
-        await port.close()
 
 
 def test_calls_and_frames_take_a_connection_each(go: Run, taken: list[int]) -> None:
@@ -191,65 +170,6 @@ def test_write_buffer_is_bounded_when_the_peer_does_not_read(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "said", [b"", b"\0" * KEY_BYTES, b"\xff" * 4096, b"GET / HTTP/1.1\r\n\r\n"]
-)
-def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
-    async def scenario() -> None:
-        port = DirectPort(None)
-        await port.open(HOST)
-        offer = port.offer()
-        reader, writer = await asyncio.open_connection(HOST, port.number)
-        writer.write(len(said).to_bytes(4, "big") + said)
-
-        assert await reader.read() == b""
-
-        writer.close()
-        with pytest.raises(NoDirectWay, match="did not accept the key"):
-            await connect(HOST, port.number, bytes(KEY_BYTES), None, PATIENCE)
-        assert not offer.accepted.done()
-        offer.close()
-        await port.close()
-
-    run(scenario())
-
-
-def test_oversized_key_message_is_dropped_before_buffering(go: Run) -> None:
-    """Otherwise a thousand such connections could make the node buffer 4 GiB."""
-
-    async def scenario() -> None:
-        port = DirectPort(None)
-        await port.open(HOST)
-        reader, writer = await asyncio.open_connection(HOST, port.number)
-
-        writer.write((KEY_BYTES + 1).to_bytes(4, "big"))  # only the length prefix
-
-        async with asyncio.timeout(SOON / 2):
-            assert await reader.read() == b""
-        writer.close()
-        await port.close()
-
-    go(scenario())
-
-
-def test_closing_the_port_drops_unauthenticated_connections(go: Run) -> None:
-    async def scenario() -> None:
-        port = DirectPort(None)
-        await port.open(HOST)
-        reader, writer = await asyncio.open_connection(HOST, port.number)
-        await until(lambda: port._unauthenticated)
-
-        await port.close()
-
-        async with asyncio.timeout(SOON):
-            with contextlib.suppress(ConnectionResetError):
-                assert await reader.read() == b""
-        writer.close()
-
-    go(scenario())
-
-
 def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
     """The listener is another program, or a stalled peer."""
 
@@ -273,23 +193,6 @@ def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
         listener.close()
 
     go(scenario())
-
-
-def test_connection_key_is_single_use() -> None:
-    async def scenario() -> None:
-        port = DirectPort(None)
-        await port.open(HOST)
-        offer = port.offer()
-        first = await connect(HOST, port.number, offer.key, None, PATIENCE)
-
-        with pytest.raises(NoDirectWay):
-            await connect(HOST, port.number, offer.key, None, PATIENCE)
-
-        assert not first.lost
-        offer.close()
-        await port.close()
-
-    run(scenario())
 
 
 def test_oversized_message_closes_the_connection() -> None:
@@ -405,29 +308,6 @@ def test_peer_restart_during_dial_does_not_disable_direct_mode(
     go(scenario())
 
 
-def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: list[int]) -> None:
-    """A gRPC connection has many streams, and each could cost the node a socket."""
-
-    async def scenario() -> None:
-        got: list[bytes] = []
-        async with server(limits=PortLimits(connections_max=1), echo=echo) as peer, client() as me:
-            peer.listen(got.append)
-            assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
-            assert me.channel(peer.address).send(b"frame")
-            await until(lambda: got)
-            assert len(taken) == 1
-
-        # A closed connection frees its slot.
-        async with server(limits=PortLimits(connections_max=1), echo=echo) as peer:
-            for _ in range(2):
-                async with client() as me:
-                    assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
-                await until(lambda: peer.server._wire.direct.has_capacity)
-            assert len(taken) == 3
-
-    go(scenario())
-
-
 def test_handshake_times_out_without_a_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -464,46 +344,6 @@ def test_slow_peer_still_gets_a_direct_connection(
 
     go(scenario())
     assert len(taken) == 1
-
-
-def speaks_ipv6() -> bool:
-    try:
-        with socket.create_server(("::1", 0), family=socket.AF_INET6):
-            return True
-    except OSError:
-        return False
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not speaks_ipv6(), reason="this machine has no IPv6")
-@pytest.mark.parametrize("everywhere", ["0.0.0.0:0", "[::]:0"])
-def test_wildcard_bind_accepts_ipv4_and_ipv6(
-    go: Run, taken: list[int], everywhere: Address
-) -> None:
-    async def scenario() -> None:
-        peer = GrpcTransport(CLUSTER, "peer", address=LOOPBACK, bind=everywhere)
-        peer.serve("echo", echo)
-        await peer.start()
-        number = peer.address.rpartition(":")[2]
-        async with client() as me:
-            for host in (HOST, "[::1]"):
-                to = Address(f"{host}:{number}")
-                assert await me.call(to, "echo", b"abc", timeout=5) == b"abc"
-        await peer.close()
-
-    go(scenario())
-    assert len(taken) == 2
-
-
-def test_proxied_client_gets_no_direct_connection(taken: list[int]) -> None:
-    """A direct connection would bypass the proxy that the operator configured."""
-
-    async def scenario() -> None:
-        async with server(echo=echo) as peer, Wire(peer.address) as wire, client() as me:
-            assert await me.call(wire.address, "echo", b"abc", timeout=5) == b"abc"
-
-    run(scenario())
-    assert taken == []
 
 
 def test_no_direct_connection_if_disabled_or_on_a_unix_socket(
@@ -630,23 +470,6 @@ def test_closing_peer_delivers_pending_responses(go: Run) -> None:
             assert await outcome(me.call(peer.address, "slow", b"", timeout=0.5)) is Unreachable
 
     go(scenario())
-
-
-def test_failure_to_open_the_direct_port_is_logged_and_harmless(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, taken: list[int]
-) -> None:
-    async def full(self: DirectPort, host: str) -> None:
-        raise OSError("no port is free")
-
-    monkeypatch.setattr(DirectPort, "open", full)
-
-    async def scenario() -> None:
-        async with server(echo=echo) as peer, client() as me:
-            assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
-
-    run(scenario())
-    assert taken == []
-    assert "cannot open a port for direct connections: no port is free" in caplog.text
 
 
 def test_direct_connections_enable_tcp_keepalive() -> None:

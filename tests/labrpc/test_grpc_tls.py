@@ -16,7 +16,7 @@ import uvloop
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import diagnosis, dialer, tls_port
 from labrpc.grpc.diagnosis import PEER_USES_PLAINTEXT, PEER_USES_TLS, diagnose
-from labrpc.grpc.direct import DirectConnection, DirectPort, NoDirectWay, connect
+from labrpc.grpc.direct import DirectConnection, NoDirectWay, connect
 from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -24,6 +24,7 @@ from labrpc.transport import Address
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles
 from tests.support.certs import Authority, tls
+from tests.support.direct import offered
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, LoopFactory, echo, run, until
 
 pytestmark = pytest.mark.retryable
@@ -91,14 +92,10 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
             secured = made[0]._connection.get_extra_info("ssl_object")
             assert secured.version() == "TLSv1.3"
 
-        foreign = DirectPort(pki.foreign.server_context(ask=False))
-        await foreign.open("127.0.0.1")
-        offer = foreign.offer()
-        context = pki.client.context()
-        with pytest.raises(NoDirectWay, match="certificate verify failed"):
-            await connect("127.0.0.1", foreign.number, offer.key, context, (SOON, SOON))
-        offer.close()
-        await foreign.close()
+        async with offered(pki.foreign.server_context(ask=False)) as (_, offer):
+            context = pki.client.context()
+            with pytest.raises(NoDirectWay, match="certificate verify failed"):
+                await connect("127.0.0.1", offer.number, offer.key, context, (SOON, SOON))
 
     run(scenario(), loop_factory)
 
@@ -110,15 +107,13 @@ def test_direct_connection_without_a_tls_handshake_is_dropped(
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 0.1)
 
     async def scenario() -> None:
-        listening = DirectPort(pki.node.server_context(ask=False))
-        await listening.open("127.0.0.1")
-        reader, writer = await asyncio.open_connection("127.0.0.1", listening.number)
+        async with offered(pki.node.server_context(ask=False)) as (_, offer):
+            reader, writer = await asyncio.open_connection("127.0.0.1", offer.number)
 
-        async with asyncio.timeout(SOON):
-            assert await reader.read() == b""
+            async with asyncio.timeout(SOON):
+                assert await reader.read() == b""
 
-        writer.close()
-        await listening.close()
+            writer.close()
 
     run(scenario())
 

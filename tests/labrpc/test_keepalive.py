@@ -110,7 +110,8 @@ def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
 
 GONE = """
 import asyncio, subprocess, sys, time
-from labrpc.grpc.direct import DirectPort, connect
+from labrpc.grpc.direct import connect
+from labrpc.grpc.direct_port import DirectPort
 
 def machine(state):
     subprocess.run(["ip", "link", "set", "lo", state], check=True)
@@ -118,8 +119,8 @@ def machine(state):
 async def main():
     machine("up")
     port = DirectPort(None)
-    await port.open("127.0.0.1")
-    offer = port.offer()
+    await port.open("127.0.0.1", 1)
+    offer = await port.offer("127.0.0.1:1")
     here = await connect("127.0.0.1", offer.number, offer.key, None, (5, 5))
     there = await offer.connection()
     if sys.argv[1] == "sends":

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import blocking_pool
 from labrpc.grpc.blocking import RECHECK_SECONDS
-from labrpc.grpc.direct import Offer
+from labrpc.grpc.direct_port import Offer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
