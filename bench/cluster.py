@@ -24,8 +24,9 @@ PORTS_A_CLUSTER: Final = 100
 """Distance between the base ports of concurrent clusters, which is enough for 10 nodes."""
 PROGRAM: Final = (sys.executable, "-P", "-m", "shardkv")
 STARTED_SECONDS_MAX: Final = 120.0
-PORTS_A_NODE: Final = 5
-"""The client, peer and HTTP ports, and two ports for direct connections."""
+PEER_PORTS: Final = (1, 5)
+"""Distances from a node's client port to its peer port and to the port for direct connections that
+accompanies it. The latter is open too briefly for the delay proxy to find it."""
 
 _places: set[int] = set()
 
@@ -182,7 +183,8 @@ def delayed_cluster(
             stack.callback(process.kill)
             processes.append(process)
         running = Running(endpoints, tuple(process.pid for process in processes), data, program)
-        stack.enter_context(delay_proxy(running.pids, PORTS_A_NODE, seconds))
+        peer_ports = [port + distance for port in ports for distance in PEER_PORTS]
+        stack.enter_context(delay_proxy(running.pids, peer_ports, seconds))
         until = time.monotonic() + STARTED_SECONDS_MAX
         while not _has_all_voters(running):
             if time.monotonic() > until or any(p.poll() is not None for p in processes):

@@ -1,8 +1,11 @@
 """A TCP proxy that delays the traffic between nodes by a fixed time in each direction.
 
 Nodes listen on 127.0.0.1 and advertise their peer port on 127.0.0.2, where the proxy listens on the
-same port numbers. It mirrors every port of a node, because shardkv's direct connections use
-ephemeral ports on the advertised host. Clients connect to 127.0.0.1 and are not delayed.
+same port numbers. Clients connect to 127.0.0.1 and are not delayed.
+
+Besides the ports that it is given, the proxy mirrors those on which it finds a node listening,
+because shardkv up to 0.5.0 opens ephemeral ports for direct connections. It looks for them before
+it forwards a node's first response on a connection, so it knows a port before a peer is offered it.
 
 The proxy runs as a process of its own. It waits with `select`, whose timeout has microsecond
 resolution; that of epoll, and so of asyncio, is rounded up to a millisecond.
@@ -21,21 +24,20 @@ from typing import Final
 
 NODE_HOST: Final = "127.0.0.1"
 PROXY_HOST: Final = "127.0.0.2"
-DISCOVERY_SECONDS: Final = 0.01
 _TCP_LISTEN: Final = "0A"
 
 
 @contextlib.contextmanager
-def delay_proxy(pids: Iterable[int], ports_each: int, seconds: float) -> Iterator[None]:
+def delay_proxy(pids: Iterable[int], ports: Iterable[int], seconds: float) -> Iterator[None]:
     """Run the proxy for the duration of the block.
 
     Args:
         pids: The nodes, which may still be starting.
-        ports_each: How many ports a node listens on. The proxy mirrors them once all are open, so
-            that a peer is never offered a port that it cannot reach.
+        ports: The ports to mirror from the start, whether or not a node listens on them.
         seconds: The one-way delay.
     """
-    command = [sys.executable, "-P", __file__, str(seconds), str(ports_each), *map(str, pids)]
+    mirrored = ",".join(map(str, ports))
+    command = [sys.executable, "-P", __file__, str(seconds), mirrored, *map(str, pids)]
     with subprocess.Popen(command, stdin=subprocess.PIPE):  # Closing the pipe stops the proxy.
         yield
 
@@ -59,22 +61,22 @@ def listening_ports(pid: int) -> set[int]:
 class Proxy:
     """The proxy's sockets, and the data that it is holding back."""
 
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+    def __init__(self, pids: Iterable[int], seconds: float) -> None:
+        self._pids, self._seconds = tuple(pids), seconds
+        self._mirrored: set[int] = set()
+        self._unanswered: set[socket.socket] = set()
+        """Connections to nodes on which the node has not sent anything yet."""
         self._listeners: set[socket.socket] = set()
         self._other_end: dict[socket.socket, socket.socket] = {}
         self._held: deque[tuple[float, socket.socket, bytes]] = deque()
         """When to send what, and where, in order of time. Empty data closes the socket."""
 
-    def run(self, pids: Iterable[int], ports_each: int) -> None:
+    def run(self, ports: Iterable[int]) -> None:
         """Forward traffic until standard input is closed."""
-        starting, stop = set(pids), sys.stdin.fileno()
+        self._mirror(ports)
+        stop = sys.stdin.fileno()
         while True:
-            for pid in list(starting):
-                if len(ports := listening_ports(pid)) >= ports_each:
-                    starting.remove(pid)
-                    self._listeners |= {socket.create_server((PROXY_HOST, port)) for port in ports}
-            timeout = DISCOVERY_SECONDS if starting else None
+            timeout = None
             if self._held:
                 timeout = max(0.0, self._held[0][0] - time.monotonic())
             watched: list[int | socket.socket] = [stop, *self._listeners, *self._other_end]
@@ -87,6 +89,11 @@ class Proxy:
                     self._receive(source)
             self._send_due()
 
+    def _mirror(self, ports: Iterable[int]) -> None:
+        for port in set(ports) - self._mirrored:
+            self._mirrored.add(port)
+            self._listeners.add(socket.create_server((PROXY_HOST, port)))
+
     def _accept(self, listener: socket.socket) -> None:
         caller, _ = listener.accept()
         try:
@@ -97,17 +104,22 @@ class Proxy:
         for end in (caller, node):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._other_end |= {caller: node, node: caller}
+        self._unanswered.add(node)
 
     def _receive(self, source: socket.socket) -> None:
         try:
             data = source.recv(1 << 16)
         except ConnectionError:
             data = b""
+        if source in self._unanswered and data:
+            self._unanswered.remove(source)
+            self._mirror(port for pid in self._pids for port in listening_ports(pid))
         due, target = time.monotonic() + self._seconds, self._other_end[source]
         self._held.append((due, target, data))
         if not data:
             self._held.append((due, source, b""))
             del self._other_end[source], self._other_end[target]
+            self._unanswered -= {source, target}
 
     def _send_due(self) -> None:
         while self._held and self._held[0][0] <= time.monotonic():
@@ -120,4 +132,4 @@ class Proxy:
 
 
 if __name__ == "__main__":
-    Proxy(float(sys.argv[1])).run(map(int, sys.argv[3:]), int(sys.argv[2]))
+    Proxy(map(int, sys.argv[3:]), float(sys.argv[1])).run(map(int, sys.argv[2].split(",")))

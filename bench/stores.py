@@ -40,7 +40,6 @@ VALUE_BYTES: Final = 256
 USER: Final = "bench"
 WAIT_SECONDS_MAX: Final = 60.0
 FILL_BATCH: Final = 100
-ETCD_PORTS_A_NODE: Final = 2
 ETCD_QUOTA_BYTES: Final = 8 * 1024**3
 """etcd keeps old revisions until it is compacted, and by default rejects writes at 2 GiB."""
 
@@ -264,7 +263,8 @@ class Etcd(Cluster):
                 store._spawn(node)
                 stack.callback(store.kill, node)
             if delay:
-                stack.enter_context(delay_proxy(store.pids().values(), ETCD_PORTS_A_NODE, delay))
+                peer_ports = [store.grpc_port(node) + 1 for node in range(NODES)]
+                stack.enter_context(delay_proxy(store.pids().values(), peer_ports, delay))
             for node in range(NODES):
                 store._wait_until_healthy(node)
             if tls:

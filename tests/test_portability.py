@@ -38,7 +38,7 @@ PORTABLE = {
     """,
     "socket": """
         AF_INET AF_INET6 AF_UNIX AF_UNSPEC AI_PASSIVE EAI_NONAME IPPROTO_IPV6 IPPROTO_TCP
-        IPV6_V6ONLY SHUT_RDWR
+        AddressFamily IPV6_V6ONLY SHUT_RDWR SOCK_DGRAM SOMAXCONN SO_RCVBUF SocketKind
         SHUT_WR SOCK_STREAM SOL_SOCKET SO_KEEPALIVE SO_LINGER SO_REUSEADDR SO_SNDTIMEO TCP_NODELAY
         create_connection create_server gaierror getaddrinfo gethostname socket socketpair
     """,

@@ -2,24 +2,85 @@
 
 A path may be relative to the working directory. A socket file with no listener was left behind by a
 killed process, and is replaced.
+
+A node borrows a port for its direct connections (`direct_port.py`), and another node on the machine
+may be configured to listen there. The borrower marks the port by binding the UDP port of the same
+number, and never reads from it. A process that finds its TCP port in use waits if the port is
+marked, and otherwise fails at once.
 """
 
 import asyncio
+import contextlib
 import errno
 import os
 import socket
-from typing import Final
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.transport import Address
 
+T = TypeVar("T")
+
 UNIX: Final = "unix:"
 _UNIX_PATH_BYTES_MAX: Final = 107
 """The longest path that fits in `sockaddr_un` on Linux, excluding the terminating NUL."""
+BORROWED_SECONDS_MAX: Final = 9.0
+"""How long to wait for a borrowed port. A borrower that is running releases it sooner."""
+LISTEN_TRIES: Final = 5
+"""Attempts to open a port that is borrowed again each time between the probe and the bind."""
+_PROBE_SECONDS: Final = 0.005
+_UNMARKED_PROBES: Final = 3
+"""Consecutive probes that must find a port in use and unmarked. The two checks are not atomic."""
+
+
+class Resolved(NamedTuple):
+    """One numeric address of a host, with a port."""
+
+    family: socket.AddressFamily
+    name: tuple[Any, ...]
+
+    def at(self, port: int) -> "Resolved":
+        """Return the same host with another port."""
+        return Resolved(self.family, (self.name[0], port, *self.name[2:]))
+
+    def bind(self, kind: socket.SocketKind) -> socket.socket:
+        """Return a new socket that is bound to this address, or raise `OSError`."""
+        bound = socket.socket(self.family, kind)
+        try:
+            if kind == socket.SOCK_STREAM:
+                bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if self.family == socket.AF_INET6:
+                bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            bound.bind(self.name)
+        except OSError:
+            bound.close()
+            raise
+        return bound
+
+
+async def resolve(host: str | None, port: int) -> list[Resolved]:
+    """Return the addresses to bind for a host (None for this machine), or raise `OSError`."""
+    found = await asyncio.get_running_loop().getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )
+    return list(dict.fromkeys(Resolved(family, name) for family, *_, name in found))
+
+
+@contextlib.contextmanager
+def mark_borrowed(address: Resolved) -> Iterator[None]:
+    """Mark a TCP port as borrowed for the duration of the block."""
+    with contextlib.ExitStack() as stack:
+        # If the UDP port is in use, it already looks marked. Other errors recur with the TCP port.
+        with contextlib.suppress(OSError):
+            mark = stack.enter_context(address.bind(socket.SOCK_DGRAM))
+            mark.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+        yield
 
 
 async def check_bindable(address: Address) -> None:
-    """Check that an address can be bound, before gRPC tries to bind it.
+    """Check that an address can be bound, before gRPC tries to bind it. Wait if it is borrowed.
 
     gRPC does not report why a bind failed. If a host's first address is in use, it silently listens
     only on the second. It also takes over a Unix socket on which another process is listening.
@@ -30,13 +91,42 @@ async def check_bindable(address: Address) -> None:
     """
     if address.startswith(UNIX):
         _probe_unix(address)
-    else:
-        await _probe_host(address)
+        return
+    host, port = _split(address)
+    try:
+        found = await resolve(host or None, port)
+    except OSError as error:
+        raise CannotListen(address, f"{host}: {error.strerror}") from error
+    for seconds in _probe_until_free(address, found):
+        await asyncio.sleep(seconds)
+
+
+def check_bindable_blocking(address: Address) -> None:
+    """Like `check_bindable`, but for an IPv4 address and without an event loop."""
+    for seconds in _probe_until_free(address, [Resolved(socket.AF_INET, _split(address))]):
+        time.sleep(seconds)
+
+
+async def listen_when_free(address: Address, listen: Callable[[], Awaitable[T]]) -> T:
+    """Call `listen`, which opens a TCP port at `address`, and retry it if the port is borrowed.
+
+    Raises:
+        AddressInUse: Another socket is bound to the address.
+        OSError: `listen` failed for any other reason.
+    """
+    for _ in range(LISTEN_TRIES):
+        try:
+            return await listen()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        await check_bindable(address)
+    raise AddressInUse(address)
 
 
 def with_bound_port(address: Address, port: int) -> Address:
-    """Return the address with the port that was actually bound, which matters for port 0."""
-    if address.startswith(UNIX):
+    """Return the address with the port that was actually bound in place of port 0."""
+    if port_of(address) != 0:
         return address
     host, _ = _split(address)
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
@@ -47,6 +137,11 @@ def host_of(address: Address) -> str | None:
     return None if address.startswith(UNIX) else _split(address)[0]
 
 
+def port_of(address: Address) -> int | None:
+    """Return the port of an address, or None for a Unix socket."""
+    return None if address.startswith(UNIX) else _split(address)[1]
+
+
 def _split(address: Address) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
@@ -54,26 +149,27 @@ def _split(address: Address) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-async def _probe_host(address: Address) -> None:
-    """Try to bind the port on every address of the host."""
-    host, port = _split(address)
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(
-            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-    except OSError as error:
-        raise CannotListen(address, f"{host}: {error.strerror}") from error
-    for family, kind, protocol, _, name in found:
-        with socket.socket(family, kind, protocol) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            try:
-                probe.bind(name)
-            except OSError as error:
-                if error.errno == errno.EADDRINUSE:
-                    raise AddressInUse(address) from error
+def _probe_until_free(address: Address, found: list[Resolved]) -> Iterator[float]:
+    """Try to bind the port on every address of the host, and yield the pauses between attempts."""
+    deadline, unmarked = time.monotonic() + BORROWED_SECONDS_MAX, 0
+    while taken := _in_use(address, found, socket.SOCK_STREAM):
+        unmarked = 0 if _in_use(address, taken, socket.SOCK_DGRAM) else unmarked + 1
+        if unmarked >= _UNMARKED_PROBES or time.monotonic() >= deadline:
+            raise AddressInUse(address)
+        yield _PROBE_SECONDS
+
+
+def _in_use(address: Address, found: list[Resolved], kind: socket.SocketKind) -> list[Resolved]:
+    taken = []
+    for each in found:
+        try:
+            each.bind(kind).close()
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                taken.append(each)
+            elif kind == socket.SOCK_STREAM:  # where UDP is not allowed, nothing is marked
                 raise CannotListen(address, error.strerror or str(error)) from error
+    return taken
 
 
 def _probe_unix(address: Address) -> None:

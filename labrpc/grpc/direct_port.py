@@ -1,29 +1,71 @@
-"""The server side of direct connections (`direct.py`): offers, and the port that accepts them."""
+"""The server side of direct connections (`direct.py`): offers, and the ports that accept them.
+
+A firewall rule can name only a fixed port, so a gRPC port accepts its direct connections at a fixed
+offset from its own number. Another node or program may need that port, though, and has priority.
+The fixed port is therefore only borrowed (`addresses.mark_borrowed`): it is open while an offer is
+pending, usually for one round trip. Established connections do not prevent another listener that
+sets `SO_REUSEADDR`. If the port is taken, the offer names an ephemeral port instead.
+"""
 
 import asyncio
 import contextlib
+import errno
+import logging
+import math
 import secrets
 import socket
 import ssl
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
+from labrpc.grpc import addresses
 from labrpc.grpc.direct import KEY_BYTES, DirectConnection
 from labrpc.grpc.tls_port import TlsPort
 from labrpc.limits import CONNECTIONS_MAX, HANDSHAKE_SECONDS, MESSAGE_BYTES_MAX
+from labrpc.transport import Address
 
+HOLD_SECONDS: Final = 2.0
+"""The longest time for which one offer keeps the fixed port open."""
+BUSY_SECONDS: Final = addresses.BORROWED_SECONDS_MAX - 2 * HOLD_SECONDS
+"""Time after which a fixed port that is open almost continuously gets no further offers."""
+REST_SECONDS: Final = 0.5
+"""Time for which it then stays closed, so that a process that is waiting for it can bind it."""
+MISSED_SECONDS: Final = 0.25
+"""Age from which a withdrawn offer counts as missed. A peer gives up on connecting after 0.3 s, and
+one that leaves earlier has probably just exited."""
+RECENT_MISSES: Final = 3
+RECENT_SECONDS: Final = 300.0
+"""This many missed offers within this time suggest a blocked port rather than a crashed peer."""
+_ACCEPT_PAUSE_SECONDS: Final = 1.0
 _PORT_TRIES: Final = 8
+_PORT_MAX: Final = 65535
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared with
 """Hosts for which gRPC listens on all IPv4 and IPv6 addresses of the machine."""
 
+log = logging.getLogger(__name__)
+
 
 class Offer:
-    """An offer of a direct connection to one peer."""
+    """An offer of a direct connection to one peer.
 
-    def __init__(self, port: "DirectPort", key: bytes) -> None:
+    Attributes:
+        number: The port that the peer must dial.
+        is_expected: Whether the peer dialed the advertised address. Any other address, such as a
+            load balancer's, serves only to discover the cluster and need not lead to the port.
+        listener: The key is valid only on connections that this listener has accepted. A peer that
+            connects after it has closed may reveal the key to the port's next owner.
+    """
+
+    def __init__(self, port: "DirectPort", listener: "_Listener", number: int) -> None:
+        loop = asyncio.get_running_loop()
         self._port = port
-        self.key = key
-        self.number = port.number
-        self.accepted: asyncio.Future[DirectConnection] = asyncio.get_running_loop().create_future()
+        self.listener, self.number = listener, number
+        self.key = secrets.token_bytes(KEY_BYTES)
+        self.is_expected = False
+        self.made_at = loop.time()
+        self.accepted: asyncio.Future[DirectConnection] = loop.create_future()
 
     async def connection(self) -> DirectConnection:
         """Wait for the peer to present the key, and return the connection.
@@ -35,115 +77,335 @@ class Offer:
             return await self.accepted
 
     def close(self) -> None:
-        """Close the connection because its stream has ended. Call this exactly once."""
-        self._port.release(self.key)
+        """Withdraw the offer, or close its connection. Call this exactly once."""
+        self._port.release(self)
         if self.accepted.done() and not self.accepted.cancelled():
             self.accepted.result().close()
         self.accepted.cancel()
 
 
 class DirectPort:
-    """The listener for direct connections that accompanies one gRPC port, on an ephemeral port.
+    """The offers and listeners for the direct connections that accompany one gRPC port.
 
     Args:
+        offset: The distance from the gRPC port to the fixed port, or 0 for an ephemeral port only.
         connections_max: The limit on direct connections, and separately on connections that have
             not yet presented a key. Without it, each of the many streams on a gRPC connection could
             cost this process a socket.
     """
 
     def __init__(
-        self, tls: ssl.SSLContext | None, *, connections_max: int = CONNECTIONS_MAX
+        self, tls: ssl.SSLContext | None, *, offset: int = 0, connections_max: int = CONNECTIONS_MAX
     ) -> None:
-        self._tls, self._connections_max = tls, connections_max
+        self._offset, self._connections_max = offset, connections_max
+        self._tls: TlsPort | None = None  # only performs handshakes, and has no port of its own
+        if tls is not None:
+            self._tls = TlsPort(DirectConnection, tls, handshakes_max=connections_max)
         self._connections = 0  # offered or established, until their streams close
-        self._server: asyncio.Server | TlsPort | None = None
+        self._hosts: list[addresses.Resolved] = []
+        self._address = Address("")
+        self._bound = self._advertised = 0  # the numbers of the gRPC port
+        self._fixed: _Listener | None = None  # open exactly while `_holds` is not empty
+        self._holds: dict[Offer, asyncio.TimerHandle] = {}
+        self._duty = _DutyCycle()
+        self._ephemeral: _Listener | None = None  # stays open once it has been needed
         self._offers: dict[bytes, Offer] = {}
-        self._unauthenticated: dict[DirectConnection, asyncio.Task[None]] = {}
-        self._grpc_port = ""
-        self.number = 0
+        self._adopting: set[asyncio.Task[object]] = set()
+        self._unauthenticated: dict[DirectConnection, tuple[asyncio.Task[None], _Listener]] = {}
+        self._missed_at: deque[float] = deque(maxlen=RECENT_MISSES)
+        self._fixed_error = ""  # why the latest attempt to open the fixed port failed, if it did
+        self._is_closed = False
+        self.offers_missed = 0
+        """The number of offers that a peer did not accept although it waited."""
 
-    async def open(self, host: str, grpc_port: int) -> None:
-        """Listen on the same port number on all addresses of the host, or raise `OSError`.
+    async def open(self, host: str, grpc_port: int, advertised: Address | None = None) -> None:
+        """Prepare to listen on all addresses of the gRPC port's host, or raise `OSError`.
 
-        If the host is in `_WILDCARD_HOSTS`, listen on all addresses of this machine.
+        Args:
+            host: If it is in `_WILDCARD_HOSTS`, listen on all addresses of this machine.
+            advertised: The address that peers are told. If its port is not `grpc_port`, a port
+                mapping forwards the one to the other.
         """
-        loop = asyncio.get_running_loop()
-        self._grpc_port = str(grpc_port)
-        bind_host = None if host in _WILDCARD_HOSTS else host
-        for tries_left in reversed(range(_PORT_TRIES)):
-            with socket.create_server(("", 0)) as probe:
-                number = probe.getsockname()[1]
-            try:
-                if self._tls is None:
-                    self._server = await loop.create_server(self._new_connection, bind_host, number)
-                else:
-                    port = TlsPort(
-                        self._new_connection, self._tls, handshakes_max=self._connections_max
-                    )
-                    await port.open(bind_host, number)
-                    self._server = port
-            except OSError:  # another socket has taken the port in the meantime
-                if not tries_left:
-                    raise
-            else:
-                self.number = number
-                return
+        self._hosts = await addresses.resolve(None if host in _WILDCARD_HOSTS else host, 0)
+        self._address = advertised or Address(f"{host}:{grpc_port}")
+        self._bound, self._advertised = grpc_port, addresses.port_of(self._address) or grpc_port
+        if self._fixed_number is None:
+            self._ephemeral = self._listen_on_any_port()
 
-    def _new_connection(self) -> DirectConnection:
-        """Create an unauthenticated connection, which may send nothing longer than a key."""
-        return DirectConnection(self._on_connection, message_bytes_max=KEY_BYTES)
+    @property
+    def _fixed_number(self) -> int | None:
+        """The number of the fixed port, or None if there is none."""
+        number = self._bound + self._offset
+        return number if self._offset and number <= _PORT_MAX else None
 
     @property
     def has_capacity(self) -> bool:
         """Whether another connection can be offered."""
         return self._connections < self._connections_max
 
+    def warning(self, fallback_streams: int) -> str:
+        """Return advice for the operator if peers have fallen back to gRPC, and "" otherwise."""
+        since = asyncio.get_running_loop().time() - RECENT_SECONDS
+        if fallback_streams:
+            streams = "1 stream" if fallback_streams == 1 else f"{fallback_streams} streams"
+            problem = f"{streams} on port {self._bound} fell back from direct connections to gRPC"
+        elif len(self._missed_at) == RECENT_MISSES and self._missed_at[0] >= since:
+            problem = (
+                f"callers of port {self._bound} fell back from direct connections to gRPC in the "
+                f"last {RECENT_SECONDS / 60:g} minutes"
+            )
+        else:
+            return ""
+        if self._fixed_number is None:
+            advice = "set direct_port_offset so that it selects a port that they can reach"
+        elif self._fixed_error:
+            advice = (
+                f"free port {self._fixed_number} ({self._fixed_error}), change direct_port_offset"
+            )
+        else:
+            advice = (
+                f"open TCP port {self._advertised + self._offset} in the firewall, proxy or port "
+                "mapping"
+            )
+        return f"{problem}, which is slower; {advice}, or set direct_connections: false"
+
     async def offer(self, dialed: str) -> Offer | None:
         """Offer a connection to a peer that dialed the address `dialed`.
 
-        Return None if there is no capacity, or if the peer dialed a proxy, which a direct
-        connection would bypass.
+        Return None if there is no capacity or no port, or if the peer dialed neither the bound nor
+        the advertised port. It then came through a proxy or tunnel that this node knows nothing
+        about. A direct connection must not bypass it, and its neighboring ports could be anything.
         """
-        if not self.has_capacity or dialed.rpartition(":")[2] != self._grpc_port:
+        port = dialed.rpartition(":")[2]
+        if self._is_closed or not self.has_capacity:
             return None
-        self._connections += 1
-        offer = Offer(self, secrets.token_bytes(KEY_BYTES))
-        self._offers[offer.key] = offer
+        if port == str(self._bound):
+            offer = self._offer_fixed(self._bound) or self._offer_ephemeral()
+        elif port == str(self._advertised):  # no mapping leads to an ephemeral port
+            offer = self._offer_fixed(self._advertised)
+        else:
+            return None
+        if offer is not None:
+            offer.is_expected = dialed == self._address
+            self._connections += 1
+            self._offers[offer.key] = offer
         return offer
 
-    def release(self, key: bytes) -> None:
+    def release(self, offer: Offer) -> None:
         """Withdraw an offer, or record that its connection has closed."""
         self._connections -= 1
-        self._offers.pop(key, None)
+        now = asyncio.get_running_loop().time()
+        was_pending = self._offers.pop(offer.key, None) is not None
+        if was_pending and offer.is_expected and now - offer.made_at >= MISSED_SECONDS:
+            self.offers_missed += 1
+            self._missed_at.append(now)
+        self._end_hold(offer)
 
     async def close(self) -> None:
         """Stop accepting connections. Authenticated ones stay open until their streams close."""
-        if self._server is not None:
-            self._server.close()
-        for connection, task in self._unauthenticated.items():
+        self._is_closed = True
+        for offer in list(self._holds):
+            self._end_hold(offer)
+        if self._ephemeral is not None:
+            self._ephemeral.close()
+        if self._tls is not None:
+            self._tls.close()
+        await asyncio.gather(*self._adopting, return_exceptions=True)
+        tasks = [task for task, _ in self._unauthenticated.values()]
+        for connection, (task, _) in self._unauthenticated.items():
             connection.abort()
             task.cancel()
-        await asyncio.gather(*self._unauthenticated.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _on_connection(self, connection: DirectConnection) -> None:
+    def _offer_fixed(self, dialed_port: int) -> Offer | None:
+        loop, number = asyncio.get_running_loop(), dialed_port + self._offset
+        if self._fixed_number is None or number > _PORT_MAX or self._duty.must_rest(loop.time()):
+            return None
+        if self._fixed is None:
+            try:
+                self._fixed = _Listener(self._hosts, self._fixed_number, self._adopt, borrowed=True)
+            except OSError as error:
+                self._fixed_error = error.strerror or str(error)
+                return None
+            self._fixed_error = ""
+            self._duty.set_open(True, loop.time())
+        offer = Offer(self, self._fixed, number)
+        self._holds[offer] = loop.call_later(HOLD_SECONDS, self._end_hold, offer)
+        return offer
+
+    def _end_hold(self, offer: Offer) -> None:
+        """Close the fixed port, unless another offer still needs it."""
+        if (timer := self._holds.pop(offer, None)) is None:
+            return
+        timer.cancel()
+        if not self._holds and self._fixed is not None:
+            self._fixed.close()
+            self._fixed = None
+            self._duty.set_open(False, asyncio.get_running_loop().time())
+
+    def _offer_ephemeral(self) -> Offer | None:
+        if self._ephemeral is None:
+            try:
+                self._ephemeral = self._listen_on_any_port()
+            except OSError as error:
+                log.debug("cannot open a port for direct connections: %s", error)
+                return None
+        return Offer(self, self._ephemeral, self._ephemeral.number)
+
+    def _listen_on_any_port(self) -> "_Listener":
+        for _ in range(_PORT_TRIES - 1):
+            # The port that the first address gets may be in use on another address.
+            with contextlib.suppress(OSError):
+                return _Listener(self._hosts, 0, self._adopt)
+        return _Listener(self._hosts, 0, self._adopt)
+
+    def _adopt(self, listener: "_Listener", accepted: socket.socket) -> None:
+        """Take over an accepted socket. Its handshake continues even if the listener closes."""
+        # An unauthenticated connection may send nothing longer than a key.
+        on_open = partial(self._on_connection, listener)
+        protocol = partial(DirectConnection, on_open, message_bytes_max=KEY_BYTES)
+        if self._tls is not None and not self._is_closed:
+            self._tls.adopt(accepted, protocol)
+        elif self._is_closed or len(self._adopting) >= self._connections_max:
+            accepted.close()
+        else:
+            task = asyncio.get_running_loop().create_task(_hand_over(accepted, protocol))
+            self._adopting.add(task)
+            task.add_done_callback(self._adopting.discard)
+
+    def _on_connection(self, listener: "_Listener", connection: DirectConnection) -> None:
         if len(self._unauthenticated) >= self._connections_max:
             connection.abort()
             return
         task = asyncio.get_running_loop().create_task(self._authenticate(connection))
-        self._unauthenticated[connection] = task
+        self._unauthenticated[connection] = task, listener
         task.add_done_callback(lambda _: self._unauthenticated.pop(connection))
 
     async def _authenticate(self, connection: DirectConnection) -> None:
         """Match a connection to the offer whose key it presents, or abort it if there is none."""
+        _, listener = self._unauthenticated[connection]
         offer = None
         with contextlib.suppress(TimeoutError, ConnectionResetError):
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                key = await connection.read()
-                offer = self._offers.pop(key or b"", None)
-                if offer is not None:
+                found = self._offers.get(await connection.read() or b"")
+                if found is not None and found.listener is listener:
+                    offer = self._offers.pop(found.key)
+                    self._end_hold(offer)
                     connection.message_bytes_max = MESSAGE_BYTES_MAX
                     await connection.write(b"")
         if offer is None or offer.accepted.done():
             connection.abort()
         else:
             offer.accepted.set_result(connection)
+
+
+class _Listener:
+    """Listening sockets with one port number. Opening and closing them never blocks or awaits.
+
+    Args:
+        number: The port, or 0 for an ephemeral one.
+        on_accept: Takes over each accepted socket.
+
+    Raises:
+        OSError: The port cannot be opened on one of the addresses that this machine has.
+    """
+
+    def __init__(
+        self,
+        hosts: Sequence[addresses.Resolved],
+        number: int,
+        on_accept: Callable[["_Listener", socket.socket], None],
+        *,
+        borrowed: bool = False,
+    ) -> None:
+        self.number, self._on_accept = number, on_accept
+        self._loop = asyncio.get_running_loop()
+        self._sockets: list[socket.socket] = []
+        with contextlib.ExitStack() as opened:
+            for host in hosts:
+                if borrowed:
+                    opened.enter_context(addresses.mark_borrowed(host.at(number)))
+                try:
+                    listening = opened.enter_context(host.at(self.number).bind(socket.SOCK_STREAM))
+                except OSError as error:
+                    if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 is off
+                        continue
+                    raise
+                listening.listen(socket.SOMAXCONN)
+                listening.setblocking(False)
+                self.number = listening.getsockname()[1]
+                self._sockets.append(listening)
+            if not self._sockets:
+                raise OSError(errno.EADDRNOTAVAIL, "the host has no address on this machine")
+            self._opened = opened.pop_all()
+        for listening in self._sockets:
+            self._watch(listening)
+
+    def close(self) -> None:
+        """Close the port, after accepting the connections that the kernel would otherwise reset."""
+        sockets, self._sockets = self._sockets, []
+        for listening in sockets:
+            self._accept(listening)
+            self._loop.remove_reader(listening)
+        self._opened.close()
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening in self._sockets:
+            self._loop.add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(socket.SOMAXCONN):
+            try:
+                accepted, _ = listening.accept()
+            except BlockingIOError:
+                return
+            except ConnectionError:  # the peer has already disconnected
+                continue
+            except OSError as error:  # out of file descriptors
+                log.debug("cannot accept a direct connection: %s", error)
+                self._loop.remove_reader(listening)
+                self._loop.call_later(_ACCEPT_PAUSE_SECONDS, self._watch, listening)
+                return
+            # asyncio sets this only on sockets that it has created.
+            with contextlib.suppress(OSError):  # the peer has already disconnected
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._on_accept(self, accepted)
+
+
+class _DutyCycle:
+    """A limit on the share of time for which the fixed port is open.
+
+    Overlapping offers, above all to peers that never connect, could otherwise keep it open forever.
+    Open time accumulates, and `REST_SECONDS` of closed time cancel `BUSY_SECONDS` of it.
+    """
+
+    def __init__(self) -> None:
+        self._is_open = False
+        self._since = -math.inf  # when the port last opened or closed
+        self._busy_seconds = 0.0  # as of `_since`
+
+    def set_open(self, is_open: bool, now: float) -> None:
+        self._busy_seconds = min(self._busy_seconds_at(now), BUSY_SECONDS)
+        self._is_open, self._since = is_open, now
+
+    def must_rest(self, now: float) -> bool:
+        """Return whether the port must not be used for a new offer."""
+        if self._is_open:
+            return self._busy_seconds_at(now) >= BUSY_SECONDS
+        return self._busy_seconds >= BUSY_SECONDS and now < self._since + REST_SECONDS
+
+    def _busy_seconds_at(self, now: float) -> float:
+        elapsed = now - self._since
+        if self._is_open:
+            return self._busy_seconds + elapsed
+        return max(0.0, self._busy_seconds - elapsed * BUSY_SECONDS / REST_SECONDS)
+
+
+async def _hand_over(accepted: socket.socket, protocol: Callable[[], DirectConnection]) -> None:
+    """Give a plaintext socket to the event loop."""
+    try:
+        await asyncio.get_running_loop().connect_accepted_socket(protocol, accepted)
+    except OSError as error:
+        log.debug("a direct connection closed while it was being accepted: %s", error)
+        with contextlib.suppress(OSError):  # the loop may have closed it
+            accepted.close()

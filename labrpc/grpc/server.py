@@ -49,6 +49,7 @@ class GrpcServer:
         bind: Address | None = None,
         tls: Tls | None = None,
         direct: bool = True,
+        direct_port_offset: int = 0,
         authorizer: Authorizer | None = None,
         book: AddressBook | None = None,
         close_idle: bool = False,
@@ -57,8 +58,11 @@ class GrpcServer:
 
         Args:
             address: `host:port` or `unix:path`. Port 0 selects a free port, which `start` returns.
-            bind: The address to bind, if it differs from `address`.
+            bind: The address to bind, if it differs from `address`. If its port differs too, a port
+                mapping must forward the one to the other.
             direct: Whether to offer direct connections (`direct.py`).
+            direct_port_offset: The distance from this port to the port for direct connections. If
+                either this or the port to bind is 0, they use an ephemeral port.
             authorizer: Authorizes peers. If None, every admitted peer is unrestricted.
             book: Detects frames that were meant for another node; see `WireServices`.
             close_idle: Whether to close connections that have no stream.
@@ -66,6 +70,7 @@ class GrpcServer:
         self._idle_options = options.CLOSE_WHEN_IDLE if close_idle else ()
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
+        self._direct_port_offset = direct_port_offset
         self._limits = limits or PortLimits()
         self.in_flight = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
@@ -119,8 +124,20 @@ class GrpcServer:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The port's problems that an operator should know about, one sentence each."""
-        found = self._slow_path_warning, self.in_flight.connections.warning
+        direct = self._wire.direct
+        fallback = "" if direct is None else direct.warning(self.fallback_streams)
+        found = self._slow_path_warning, self.in_flight.connections.warning, fallback
         return tuple(warning for warning in found if warning)
+
+    @property
+    def fallback_streams(self) -> int:
+        """The number of open streams that use gRPC because they got no direct connection."""
+        return self._wire.fallback_streams
+
+    @property
+    def offers_missed(self) -> int:
+        """See `DirectPort.offers_missed`."""
+        return 0 if self._wire.direct is None else self._wire.direct.offers_missed
 
     @property
     def frames_received(self) -> int:
@@ -139,7 +156,6 @@ class GrpcServer:
             AddressInUse: Another socket is bound to the address.
             CannotListen: The port cannot be opened for any other reason.
         """
-        await addresses.check_bindable(self._bind)
         await self.set_serving(self._is_serving)
         server = await self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
@@ -148,17 +164,27 @@ class GrpcServer:
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         server.add_generic_rpc_handlers(reflection.handlers(self._services))
         try:
-            bound = open_port(server, self._bind, self._tls)
-        except RuntimeError as error:  # the port was taken after the probe
+            bound = await self._open_port(server)
+        except BaseException:
             await server.stop(None)
-            raise CannotListen(self._bind, str(error)) from error
-        await self._open_direct(bound)
+            raise
         self.address = self._wire.address = addresses.with_bound_port(self.address, bound)
+        await self._open_direct(bound)
         await server.start()
         self._server = server
         if (host := addresses.host_of(self._bind)) is not None:
             self._idle_closer = asyncio.create_task(self._close_idle_connections(host, bound))
         return self.address
+
+    async def _open_port(self, server: grpc.aio.Server) -> int:
+        reason = ""
+        for _ in range(addresses.LISTEN_TRIES):
+            await addresses.check_bindable(self._bind)
+            try:
+                return open_port(server, self._bind, self._tls)
+            except RuntimeError as error:  # the port was taken after the probe
+                reason = str(error)
+        raise CannotListen(self._bind, reason)
 
     @property
     def _services(self) -> tuple[str, ...]:
@@ -200,10 +226,11 @@ class GrpcServer:
             return
         direct = DirectPort(
             tls.server_context() if tls and tls.server_context else None,
+            offset=self._direct_port_offset if addresses.port_of(self._bind) else 0,
             connections_max=self._limits.connections_max,
         )
         try:
-            await direct.open(host, bound)
+            await direct.open(host, bound, self.address)
         except OSError as error:
             log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
         else:

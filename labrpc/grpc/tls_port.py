@@ -72,6 +72,20 @@ class TlsPort:
         for listening in self._sockets:
             self._spawn(self._accept(listening))
 
+    def adopt(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
+        """Take over an accepted socket, which may come from another listener."""
+        if self.handshakes >= self._handshakes_max and not self._evict_silent():
+            accepted.close()
+            return
+        self.handshakes += 1
+        self._owned.add(accepted)
+        task = self._spawn(self._handshake(accepted, protocol_factory))
+        self._silent[accepted] = task, asyncio.get_running_loop().time()
+        # A callback also runs for a task that is canceled before it starts.
+        task.add_done_callback(partial(self._on_handshake_done, accepted))
+
     def close(self) -> None:
         """Stop accepting connections, and close those that have not completed their handshake."""
         for task in self._tasks:
@@ -93,15 +107,7 @@ class TlsPort:
             except OSError:  # out of file descriptors, or the peer has already disconnected
                 await asyncio.sleep(1.0)
                 continue
-            if self.handshakes >= self._handshakes_max and not self._evict_silent():
-                accepted.close()
-                continue
-            self.handshakes += 1
-            self._owned.add(accepted)
-            task = self._spawn(self._handshake(accepted))
-            self._silent[accepted] = task, loop.time()
-            # A callback also runs for a task that is canceled before it starts.
-            task.add_done_callback(partial(self._on_handshake_done, accepted))
+            self.adopt(accepted, self._protocol_factory)
 
     def _evict_silent(self) -> bool:
         """Close the oldest connection that has sent nothing, and return whether there was one."""
@@ -122,14 +128,16 @@ class TlsPort:
             self._owned.remove(accepted)
             accepted.close()
 
-    async def _handshake(self, accepted: socket.socket) -> None:
+    async def _handshake(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
         try:
             accepted.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 await _wait_readable(accepted)
                 self._silent.pop(accepted, None)
                 async with self._handshake_lock:
-                    handshake = self._spawn(self._hand_over(accepted))
+                    handshake = self._spawn(self._hand_over(accepted, protocol_factory))
                     handshake.add_done_callback(_log_failure)
                     for _ in range(HANDSHAKE_GAP_TURNS):
                         await asyncio.sleep(0)
@@ -137,12 +145,14 @@ class TlsPort:
         except (OSError, TimeoutError):  # SSLError is an OSError
             pass  # The caller or `_hand_over` closes the socket; `_log_failure` logs the cause.
 
-    async def _hand_over(self, accepted: socket.socket) -> None:
+    async def _hand_over(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
         """Give a socket to the event loop, which closes it if the handshake does not complete."""
         self._owned.remove(accepted)
         try:
             await self._connect(
-                self._protocol_factory, accepted, ssl=self._tls,
+                protocol_factory, accepted, ssl=self._tls,
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,
             )  # fmt: skip
         except OSError:  # possibly before the loop took the socket

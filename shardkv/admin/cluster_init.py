@@ -8,13 +8,13 @@ import errno
 import fcntl
 import secrets
 import shlex
-import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Final
 
-from labrpc.errors import AddressInUse, CannotListen
+from labrpc.grpc.addresses import check_bindable_blocking
+from labrpc.transport import Address
 from raft.core.membership import VOTERS_MAX
 from raft.disk.process import describe_lock_holder
 from raft.errors import DataInUse, DataUnusable
@@ -354,12 +354,4 @@ def check_ports(file: ClusterFile) -> None:
         if node_directory.running_pid(Path(place.data)) is not None:
             continue
         for address in (place.client, place.peer, place.http):
-            host, _, port = address.rpartition(":")
-            with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    probe.bind((host, int(port)))
-                except OSError as error:
-                    if error.errno != errno.EADDRINUSE:
-                        raise CannotListen(address, error.strerror or str(error)) from error
-                    raise AddressInUse(address) from error
+            check_bindable_blocking(Address(address))

@@ -4,10 +4,11 @@ import logging
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from labrpc.errors import CannotListen
-from labrpc.grpc.addresses import check_bindable
+from labrpc.grpc.addresses import check_bindable, listen_when_free
 from labrpc.transport import Address
 from shardkv.http.actions import ActionHandlers
 from shardkv.http.app import App
@@ -150,9 +151,10 @@ class NodeHttp:
         """
         await check_bindable(self._config.address)
         server = HttpServer(self.app, self._wall_clock, self._is_protected)
+        listen = partial(server.start, self._config.host, self._config.port, self._tls)
         try:
-            await server.start(self._config.host, self._config.port, self._tls)
-        except OSError as error:  # Another process took the port after it was probed.
+            await listen_when_free(self._config.address, listen)
+        except OSError as error:
             raise CannotListen(self._config.address, str(error)) from error
         self._server = server
         log.debug("HTTP server started", extra={"address": str(self._config.address)})

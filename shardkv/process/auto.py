@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc import discovery
-from labrpc.grpc.addresses import check_bindable
+from labrpc.grpc.addresses import check_bindable, listen_when_free
 from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -231,6 +231,7 @@ class _UninitializedNode:
             address=Address(settings.client),
             bind=Address(settings.bind_address(settings.client)),
             tls=self._tls,
+            direct=False,  # the few calls that form a cluster need no further port
         )
 
         async def status(_: bytes) -> bytes:
@@ -271,7 +272,8 @@ class _UninitializedNode:
         bound = settings.bind_address(settings.http)
         tls = self._node_tls.http_context() if self._node_tls is not None else None
         await check_bindable(Address(bound))
-        await server.start(host_of(bound), int(bound.rpartition(":")[2]), tls)
+        host, port = host_of(bound), int(bound.rpartition(":")[2])
+        await listen_when_free(Address(bound), lambda: server.start(host, port, tls))
         return server.close
 
     async def _handle_http(self, request: "Request") -> None:

@@ -16,8 +16,10 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
+from labrpc.grpc.addresses import listen_when_free
 from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
+from labrpc.transport import Address
 from shardkv import aio
 from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.client.credentials import Login, fetch_identity
@@ -183,7 +185,9 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
 
     server = HttpServer(app, time.time)
     try:
-        await server.start(host.strip("[]"), port, tls)
+        await listen_when_free(
+            Address(f"{host}:{port}"), lambda: server.start(host.strip("[]"), port, tls)
+        )
     except OSError as error:
         raise listen_error(f"{host}:{port}", error) from error
     return server

@@ -12,7 +12,9 @@ from random import Random
 from typing import Final
 
 from labrpc.errors import AddressInUse, CannotListen
+from labrpc.grpc.addresses import listen_when_free
 from labrpc.grpc.tls_port import TlsPort
+from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Unavailable
 from shardkv.redis.accounts import Accounts, Store
@@ -51,7 +53,11 @@ async def serving(
     """
     store = store if isinstance(store, Store) else NoAuthStore(store)
     gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
-    server = await _listen(gateway, host, port, tls)
+    address = Address(f"{host}:{port}")
+    try:
+        server = await listen_when_free(address, lambda: _listen(gateway, host, port, tls))
+    except OSError as error:
+        raise listen_error(address, error) from error
     accounts = gateway.accounts
     try:
         await accounts.check_cluster()
@@ -74,20 +80,15 @@ async def serving(
 async def _listen(
     gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None
 ) -> asyncio.AbstractServer | TlsPort:
-    try:
-        if tls is None:
-            loop = asyncio.get_running_loop()
-            server = await loop.create_server(
-                lambda: Connection(gateway), host, port, backlog=BACKLOG
-            )
-            gateway.port = server.sockets[0].getsockname()[1]
-            return server
-        secured = TlsPort(lambda: Connection(gateway), tls, handshakes_max=CONNECTIONS_MAX)
-        await secured.open(host, port, backlog=BACKLOG)
-        gateway.port = port
-        return secured
-    except OSError as error:
-        raise listen_error(f"{host}:{port}", error) from error
+    if tls is None:
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(lambda: Connection(gateway), host, port, backlog=BACKLOG)
+        gateway.port = server.sockets[0].getsockname()[1]
+        return server
+    secured = TlsPort(lambda: Connection(gateway), tls, handshakes_max=CONNECTIONS_MAX)
+    await secured.open(host, port, backlog=BACKLOG)
+    gateway.port = port
+    return secured
 
 
 def listen_error(address: str, error: OSError) -> CannotListen:

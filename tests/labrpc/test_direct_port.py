@@ -3,19 +3,24 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Coroutine
+import ssl
+from collections.abc import AsyncIterator, Callable, Coroutine
+from pathlib import Path
 from typing import Any
 
 import pytest
 import uvloop
 
-from labrpc.grpc import dialer
+from labrpc.errors import AddressInUse
+from labrpc.grpc import addresses, dialer, direct_port
 from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
-from labrpc.grpc.direct_port import DirectPort
+from labrpc.grpc.direct_port import DirectPort, Offer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
+from tests.support.certs import Authority
 from tests.support.direct import HOST, PATIENCE, offered
+from tests.support.ports import free_base_port
 from tests.support.seeds import some
 from tests.support.wire import (
     CLUSTER,
@@ -199,3 +204,352 @@ def test_failure_to_open_the_direct_port_is_logged_and_harmless(
     run(scenario())
     assert taken == []
     assert "cannot open a port for direct connections: no port is free" in caplog.text
+
+
+# The fixed port
+
+OFFSET = 4
+
+
+@pytest.fixture
+def base() -> int:
+    """A gRPC port that is followed by nine free ports."""
+    return free_base_port(1)
+
+
+@contextlib.asynccontextmanager
+async def fixed(
+    base: int, tls: ssl.SSLContext | None = None, advertised: Address | None = None
+) -> AsyncIterator[DirectPort]:
+    port = DirectPort(tls, offset=OFFSET)
+    await port.open(HOST, base, advertised)
+    try:
+        yield port
+    finally:
+        await port.close()
+
+
+async def offer_of(port: DirectPort, dialed: int) -> Offer:
+    offer = await port.offer(f"{HOST}:{dialed}")
+    assert offer is not None
+    return offer
+
+
+async def accept(offer: Offer, tls: ssl.SSLContext | None = None) -> DirectConnection:
+    connection = await connect(HOST, offer.number, offer.key, tls, PATIENCE)
+    await offer.connection()
+    return connection
+
+
+def is_free(number: int) -> bool:
+    """Return whether another program could listen on the port."""
+    try:
+        socket.create_server((HOST, number)).close()
+    except OSError:
+        return False
+    return True
+
+
+@contextlib.asynccontextmanager
+async def node_at(number: int) -> AsyncIterator[GrpcTransport]:
+    address = Address(f"{HOST}:{number}")
+    node = GrpcTransport(CLUSTER, "n", address=address, direct_port_offset=OFFSET)
+    node.serve("echo", echo)
+    await node.start()
+    try:
+        yield node
+    finally:
+        await node.close()
+
+
+def test_fixed_port_is_open_only_while_an_offer_is_pending(go: Run, base: int) -> None:
+    async def scenario() -> None:
+        async with fixed(base) as port:
+            assert is_free(base + OFFSET)
+            first, second = await offer_of(port, base), await offer_of(port, base)
+            assert first.number == second.number == base + OFFSET
+
+            here = await accept(first)
+            assert not is_free(base + OFFSET)
+            second.close()
+            assert is_free(base + OFFSET)
+
+            await here.write(b"still connected")
+            assert await first.accepted.result().read() == b"still connected"
+            third = await offer_of(port, base)
+            again = await accept(third)
+            assert third.number == base + OFFSET and is_free(base + OFFSET)
+            for connection in (here, again):
+                connection.abort()
+            accepted = third.accepted.result()._connection.get_extra_info("socket")
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+            first.close()
+            third.close()
+
+    go(scenario())
+
+
+def test_taken_port_is_replaced_by_an_ephemeral_one_until_it_is_free(go: Run, base: int) -> None:
+    async def scenario() -> None:
+        async with fixed(base) as port:
+            with socket.create_server((HOST, base + OFFSET)):
+                during = await offer_of(port, base)
+                (await accept(during)).abort()
+                assert f"free port {base + OFFSET} (Address already in use)" in port.warning(1)
+            after = await offer_of(port, base)
+
+            assert during.number != base + OFFSET == after.number
+            assert f"open TCP port {base + OFFSET} " in port.warning(1)
+            during.close()
+            after.close()
+
+    go(scenario())
+
+
+@pytest.mark.parametrize("grpc_port", [65532, 65535])
+def test_offset_beyond_the_last_port_selects_an_ephemeral_one(grpc_port: int) -> None:
+    async def scenario() -> None:
+        async with fixed(grpc_port) as port:
+            offer = await offer_of(port, grpc_port)
+            (await accept(offer)).abort()
+            assert "set direct_port_offset" in port.warning(1)
+            offer.close()
+
+    run(scenario())
+
+
+def test_server_on_port_0_has_no_fixed_port() -> None:
+    async def scenario() -> None:
+        async with node_at(0) as peer:
+            assert peer.server._wire.direct._fixed_number is None
+
+    run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [1, 2, 4], ids="{} apart".format)
+def test_servers_on_each_others_fixed_ports_start_restart_and_connect_directly(
+    base: int, step: int, taken: list[int]
+) -> None:
+    async def scenario() -> None:
+        numbers = range(base, base + OFFSET + 1, step)
+        async with contextlib.AsyncExitStack() as stack, client() as me:
+            for number in numbers[:-1]:
+                peer = await stack.enter_async_context(node_at(number))
+                assert await me.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
+            await until(lambda: len(taken) == len(numbers) - 1)
+            assert sorted(taken) == [number + OFFSET for number in numbers[:-1]]
+
+            for _ in range(2):  # the first server's connections are established on this port
+                taken.clear()
+                async with node_at(base + OFFSET) as last, client() as other:
+                    for to in (last.address, Address(f"{HOST}:{base}")):
+                        assert await other.call(to, "echo", b"b", timeout=SOON) == b"b"
+                    await until(lambda: len(taken) == 2)
+                    assert base + 2 * OFFSET in taken and base + OFFSET not in taken
+
+    run(scenario())
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Record the pauses of everything that waits for a port."""
+    recorded, probe = [], addresses._probe_until_free
+
+    def recording(*arguments: Any) -> Any:
+        for seconds in probe(*arguments):
+            recorded.append(seconds)
+            yield seconds
+
+    monkeypatch.setattr(addresses, "_probe_until_free", recording)
+    return recorded
+
+
+@pytest.mark.parametrize("starter", ["grpc", "asyncio", "blocking check"])
+def test_starting_server_waits_for_a_borrowed_port(
+    go: Run, base: int, starter: str, waits: list[float]
+) -> None:
+    address = Address(f"{HOST}:{base + OFFSET}")
+
+    async def start() -> None:
+        if starter == "grpc":
+            async with node_at(base + OFFSET):
+                pass
+        elif starter == "asyncio":
+            create = asyncio.get_running_loop().create_server
+            opened = await addresses.listen_when_free(
+                address, lambda: create(asyncio.Protocol, HOST, base + OFFSET)
+            )
+            opened.close()
+        else:
+            await asyncio.to_thread(addresses.check_bindable_blocking, address)
+
+    async def scenario() -> None:
+        async with fixed(base) as port:
+            offer = await offer_of(port, base)
+            starting = asyncio.create_task(start())
+            await until(lambda: len(waits) > 2 * addresses._UNMARKED_PROBES or starting.done())
+            offer.close()
+            await starting
+
+    go(scenario())
+
+
+def test_port_that_is_really_in_use_is_reported_without_waiting(
+    base: int, waits: list[float]
+) -> None:
+    async def scenario() -> None:
+        with socket.create_server((HOST, base)), pytest.raises(AddressInUse):
+            async with node_at(base):
+                pass
+
+    run(scenario())
+    assert sum(waits) <= 0.01
+
+
+def test_port_that_stays_borrowed_is_reported_as_in_use(
+    base: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The borrower may be suspended, or another program may serve both TCP and UDP."""
+    monkeypatch.setattr(addresses, "BORROWED_SECONDS_MAX", 0.05)
+
+    async def scenario() -> None:
+        async with fixed(base) as port:
+            offer = await offer_of(port, base)
+            with pytest.raises(AddressInUse):
+                await addresses.check_bindable(Address(f"{HOST}:{offer.number}"))
+            offer.close()
+
+    run(scenario())
+
+
+def test_peers_that_never_connect_cannot_keep_the_port_open(
+    go: Run, base: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(direct_port, "HOLD_SECONDS", 0.05)
+    monkeypatch.setattr(direct_port, "BUSY_SECONDS", 0.1)
+    monkeypatch.setattr(direct_port, "REST_SECONDS", 0.05)
+
+    async def scenario() -> None:
+        async with fixed(base) as port, asyncio.timeout(SOON):
+            offers = [await offer_of(port, base)]
+            while not is_free(base + OFFSET):  # a port that is in use gets a new offer at once
+                await asyncio.sleep(0.001)
+                offers.append(await offer_of(port, base))
+            assert offers[-1].number != base + OFFSET
+
+            while offers[-1].number != base + OFFSET:
+                await asyncio.sleep(0.001)
+                offers.append(await offer_of(port, base))
+            for offer in offers:
+                offer.close()
+
+    go(scenario())
+
+
+@pytest.mark.parametrize(("open_share", "rests"), [(0.01, False), (0.85, False), (0.99, True)])
+def test_port_rests_only_if_it_is_open_almost_continuously(open_share: float, rests: bool) -> None:
+    duty, rested = direct_port._DutyCycle(), False
+    for tenth in range(1000):
+        if duty.must_rest(tenth / 10):
+            rested = True
+        else:
+            duty.set_open(True, tenth / 10)
+            rested |= duty.must_rest((tenth + open_share) / 10)
+            duty.set_open(False, (tenth + open_share) / 10)
+    assert rested is rests
+
+
+@pytest.mark.parametrize("secure", [False, True], ids=["plaintext", "tls"])
+def test_connection_in_progress_survives_the_closing_of_the_port(
+    go: Run, base: int, secure: bool, tmp_path: Path
+) -> None:
+    files = Authority(tmp_path).sign("n1", (f"IP:{HOST}",)) if secure else None
+
+    async def scenario() -> None:
+        async with fixed(base, files and files.server_context(ask=False)) as port:
+            offer = await offer_of(port, base)
+            queued = socket.create_connection((HOST, offer.number))  # not accepted yet
+            port._end_hold(offer)
+            assert is_free(offer.number)
+
+            loop = asyncio.get_running_loop()
+            _, here = await loop.create_connection(DirectConnection, sock=queued)
+            if files is not None:
+                await here.start_tls(files.context(), HOST)
+            await here.write(offer.key)
+
+            assert await here.read() == b""
+            await offer.connection()
+            here.abort()
+            offer.close()
+
+    go(scenario())
+
+
+def test_key_is_worthless_once_its_port_has_closed(go: Run, base: int) -> None:
+    """A late peer reveals the key to the port's next owner, which must not be able to use it."""
+
+    async def scenario() -> None:
+        async with fixed(base) as port, fixed(base) as neighbor:
+            late = await offer_of(port, base)
+            port._end_hold(late)
+
+            for owner in (neighbor, port):
+                pending = await offer_of(owner, base)
+                assert pending.number == late.number
+                with pytest.raises(NoDirectWay, match="did not accept the key"):
+                    await connect(HOST, late.number, late.key, None, PATIENCE)
+                assert not late.accepted.done() and not pending.accepted.done()
+                pending.close()
+            late.close()
+
+    go(scenario())
+
+
+def test_mapped_port_gets_an_offer_only_if_it_is_advertised(base: int) -> None:
+    async def scenario() -> None:
+        async with fixed(base, advertised=Address(f"{HOST}:17400")) as port:
+            offer = await offer_of(port, 17400)
+            assert offer.number == 17404 and not is_free(base + OFFSET)
+            assert "open TCP port 17404 " in port.warning(1)
+            offer.close()
+
+            assert await port.offer(f"{HOST}:27400") is None
+            with socket.create_server((HOST, base + OFFSET)):
+                assert await port.offer(f"{HOST}:17400") is None
+
+    run(scenario())
+
+
+def test_only_repeatedly_missed_offers_cause_a_warning(
+    base: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Clients up to 0.5.0 do not ask again after a failure, so no open stream shows it."""
+
+    async def scenario() -> None:
+        async with fixed(base) as port:
+            for _ in range(5):  # the client exits at once
+                (await offer_of(port, base)).close()
+            monkeypatch.setattr(direct_port, "MISSED_SECONDS", 0.0)
+            for _ in range(5):
+                through_load_balancer = await port.offer(f"balancer:{base}")
+                assert through_load_balancer is not None
+                through_load_balancer.close()
+            accepted = await offer_of(port, base)
+            (await accept(accepted)).abort()
+            accepted.close()
+            for _ in range(direct_port.RECENT_MISSES):
+                assert port.warning(0) == ""
+                (await offer_of(port, base)).close()
+
+            assert port.offers_missed == direct_port.RECENT_MISSES
+            assert port.warning(0) == (
+                f"callers of port {base} fell back from direct connections to gRPC in the last 5 "
+                f"minutes, which is slower; open TCP port {base + OFFSET} in the firewall, proxy "
+                "or port mapping, or set direct_connections: false"
+            )
+            monkeypatch.setattr(direct_port, "RECENT_SECONDS", -1.0)
+            assert port.warning(0) == ""
+
+    run(scenario())
