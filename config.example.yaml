@@ -108,6 +108,12 @@ node: n1
 # (integer, 31 to 1200000 ms; SHARDKV_ELECTION_MAX_MS, --election-max-ms)
 #election_max_ms: 1000
 
+# let a leader serve gets under a short lease, without contacting its followers. Such a get can be
+# stale if a node's clock runs more than 10% fast or slow. Takes effect in groups whose leader and a
+# majority of voters have it on
+# (true or false; SHARDKV_READ_LEASES, --read-leases)
+#read_leases: false
+
 # size at which a group's Raft log is compacted up to its snapshot. The threshold is 8 times higher
 # if the entries are 128 KiB or larger
 # (integer, 65536 to 1099511627776 bytes; SHARDKV_RAFT_LOG_BYTES_MAX, --raft-log-bytes-max)

@@ -749,11 +749,28 @@ class RaftInvariants:
                     "R4", f"{node} overwrote {life.last} in its own log while leading term {term}"
                 )
         life.last = last
+        if state.vote_hold is not None:
+            self._check_leases()
         if log.memberships[-1][0] != life.members_at:
             self._check_membership(node, life)
         target = core.transfer_target
         if target != NO_REPLICA or life.transfer is not None:
             self._check_transfer(node, life, target)
+
+    def _check_leases(self) -> None:
+        """Check that only the latest leader holds a read lease, even among paused nodes (R19)."""
+        latest = max(self.leaders)
+        for node, life in self._running.items():
+            if (
+                life.state.term < latest
+                and life.replica.is_leader
+                and life.replica.core.holds_lease
+            ):
+                self._fail(
+                    "R19",
+                    f"{node} holds a read lease in term {life.state.term}, but "
+                    f"{self.leaders[latest]} was elected in term {latest}",
+                )
 
     def _check_membership(self, node: str, life: _Incarnation) -> None:
         """Check membership changes (R11).

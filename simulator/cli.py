@@ -34,6 +34,7 @@ from simulator.nemesis import (
     FAULT_ALIASES,
     FAULTS,
     NAMED_FAULTS,
+    OPTIONAL_FAULTS,
     RARE_FAULTS,
     TIMED_FAULTS,
 )
@@ -58,7 +59,9 @@ SHRINK_SECONDS: Final = 60.0
 PROGRESS_SECONDS: Final = 20.0
 """Seconds between a campaign's progress lines on standard error."""
 DEFAULT_NODES: Final = 6
-KINDS: Final = (*FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *TIMED_FAULTS, *NAMED_FAULTS)
+KINDS: Final = (
+    *FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *TIMED_FAULTS, *NAMED_FAULTS, *OPTIONAL_FAULTS
+)  # fmt: skip
 JOBS_MAX: Final = 1000
 CLIENTS_MAX: Final = 1000
 FRESH_SEEDS_MAX: Final = 100_000
@@ -153,7 +156,8 @@ def add_arguments(verb: argparse.ArgumentParser) -> None:
         type=_parse_faults,
         default=(),
         metavar="A,B",
-        help="fault types to inject in addition to those chosen by the seed. At most one "
+        help="fault types to inject in addition to those chosen by the seed, such as "
+        "read-leases (leaders serve gets under leases, on drifting clocks). At most one "
         "of: death (nodes are lost permanently and the cluster repairs itself), "
         "quorum-loss (a group loses its quorum and is recovered with ctl recover), group-loss "
         "(a group loses all replicas and is abandoned with ctl abandon) and hinted-handoff "

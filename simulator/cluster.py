@@ -5,7 +5,7 @@ is bootstrapped with one voter and grows through membership changes in its own l
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Final
@@ -15,6 +15,7 @@ from labrpc.sim.disk import DiskFailed
 from labrpc.sim.network import HEALTHY, Faults, SimNetwork
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
+from raft.core.leases import LeaseOptions
 from raft.core.log import Log
 from raft.disk.log_store import ReplicaRecord
 from raft.errors import MembershipRefused, NotLeader
@@ -95,6 +96,8 @@ class SimCluster:
             grace=self.raft.election_seconds_max,
         )
         self.changes_in_flight = 0  # configuration changes that administrators have in flight
+        self.lease_options: Callable[[str, int], LeaseOptions] | None = None
+        """Returns a node's part in read leases, given its name and the number of its start."""
         self.may_be_ruined = False
         """Whether disks may be corrupted beyond what the other replicas can repair."""
         self.placement = placement or {

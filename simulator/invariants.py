@@ -12,8 +12,6 @@ checked. The definitions use these terms:
 - The *core* is the set of nodes that are healed first, which includes a majority of every group.
 
 Safeguards in the code have similar IDs, such as `K01` (`tests/scorecard/README.md`).
-
-There is no invariant for leader leases, because every linearizable read is confirmed by a quorum.
 """
 
 from collections.abc import Mapping
@@ -75,6 +73,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "sends appends in that term [every message]"
     ),
     "R18": "a replica restarts with exactly the state that it had made durable [every start]",
+    "R19": (
+        "while a leader holds a read lease, no leader of a later term has been elected; only "
+        "with `--also read-leases` [every event loop iteration of a leader]"
+    ),
     # Shards and configurations.
     "S1": "at most one group serves a shard in the canonical state [every phase change]",
     "S2": (

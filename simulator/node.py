@@ -17,6 +17,7 @@ from labrpc.sim.loop import VirtualLoop, process_context
 from labrpc.sim.network import SimNetwork, SimTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
+from raft.core.leases import LeaseOptions
 from raft.core.log import Log
 from raft.disk.log_store import LogStore, NodeIdentity, ReplicaRecord
 from raft.errors import DataUnusable
@@ -84,6 +85,7 @@ class NodeEnvironment(Protocol):
     keeps: tuple[str, ...]
     write_quorum: int
     may_be_ruined: bool
+    lease_options: Callable[[str, int], LeaseOptions] | None
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine: ...
 
@@ -278,6 +280,7 @@ class SimNode:
             rng=Random(rng.random()),
             boot=self._log_store.boot,
             compaction=cluster.compaction,
+            leases=cluster.lease_options(self.name, self.starts) if cluster.lease_options else None,
         )
         self.host.watchers, self.host.touched = cluster.watchers, touched
         self.host.last_barrier = {}

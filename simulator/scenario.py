@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from shlex import quote
 from typing import Final, TypeAlias
@@ -55,6 +56,7 @@ from simulator.page.record import RECORDER
 from simulator.pair_linearizability import check_pair
 from simulator.picture import spans
 from simulator.quorum_loss_runs import GROUP_LOSS, QUORUM_LOSS, QuorumLossConfig, QuorumLossRun
+from simulator.read_leases import READ_LEASES, LeaseReaders, draw_lease_options
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom_topology, draw_topology, topology
 from simulator.transfers import BankClients, BankWorkload
@@ -105,6 +107,8 @@ class ScenarioConfig:
                 f"the faults {' and '.join(named)} select different types of run; specify only "
                 "one of them"
             )
+        if READ_LEASES in (*(self.faults or ()), *self.also) and named not in ([], ["death"]):
+            raise ValueError(f"a run with {named[0]} cannot use {READ_LEASES}; omit one of them")
 
 
 def draw_faults(seed: int | str) -> tuple[str, ...]:
@@ -162,6 +166,8 @@ class Scenario:
             self._cluster.controllers = [node.address for node in self._cluster.nodes.values()]
         self._cluster.oracle.values_are_unique = True
         self._cluster.may_be_ruined = self._ruined
+        if READ_LEASES in self.faults:
+            self._cluster.lease_options = partial(draw_lease_options, self._chance)
         self._election_max = self.knobs.raft.election_seconds_max
         if "drift" in self.faults:
             self._skew_clocks()
@@ -249,6 +255,8 @@ class Scenario:
         )
         injecting = asyncio.ensure_future(nemesis.inject(config.seconds))
         changing = [one.make_changes(config.seconds, config.change_pause_max) for one in operators]
+        if READ_LEASES in self.faults:
+            changing.append(LeaseReaders(cluster, chance.rng("lease readers")).run(config.seconds))
         await asyncio.gather(injecting, *changing)
         workload.stop()
         weaker.stop()

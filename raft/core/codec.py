@@ -24,6 +24,9 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
+    LeaseRelease,
+    LeaseRequest,
     ReadReply,
     ReadRequest,
     RequestVote,
@@ -55,6 +58,14 @@ HEARTBEAT_BASE_FIELDS: Final = 6
 """Number of fields in a heartbeat or heartbeat reply that carries no piggybacked read."""
 HEARTBEAT_WIRE_FIELDS: Final = 2 + HEARTBEAT_BASE_FIELDS
 HEARTBEAT, HEARTBEAT_REPLY = 5, 6
+LEASE_REQUEST: Final = b"lease request"
+LEASE_GRANT: Final = b"lease grant"
+LEASE_RELEASE: Final = b"lease release"
+"""Wire format: a lease message is encoded as a `ReadReply` with one of these contexts.
+
+Releases without leases ignore a reply that they did not ask for, whereas an unknown kind would make
+them drop the whole frame. The context of a real read has 16 bytes, so it is never one of these.
+"""
 
 _KINDS: Final[dict[int, EntryKind]] = {int(kind): kind for kind in EntryKind}
 _Fields = Sequence[Any]
@@ -177,6 +188,12 @@ def encode_message(message: AnyMessage) -> tuple[Any, ...]:
             return (FORMAT, 9, *message)
         case ReadReply():
             return (FORMAT, 10, *message)
+        case LeaseRequest(source, target, term, stamp):
+            return (FORMAT, 10, source, target, term, LEASE_REQUEST, stamp)
+        case LeaseGrant(source, target, term, stamp):
+            return (FORMAT, 10, source, target, term, LEASE_GRANT, stamp)
+        case LeaseRelease(source, target, term, stamp):
+            return (FORMAT, 10, source, target, term, LEASE_RELEASE, stamp)
 
 
 def decode_message(fields: Any) -> AnyMessage:
@@ -326,9 +343,16 @@ def _decode_read_request(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) 
     return ReadRequest(s, t, term, _parse_context(context))
 
 
-def _decode_read_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> ReadReply:
+def _decode_read_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AnyMessage:
     context, index = _parse_array(rest, 2, "read reply")
-    return ReadReply(s, t, term, _parse_context(context), Index(_parse_number(index, "index")))
+    read_context, number = _parse_context(context), _parse_number(index, "index")
+    if read_context == LEASE_REQUEST:
+        return LeaseRequest(s, t, term, number)
+    if read_context == LEASE_GRANT:
+        return LeaseGrant(s, t, term, number)
+    if read_context == LEASE_RELEASE:
+        return LeaseRelease(s, t, term, number)
+    return ReadReply(s, t, term, read_context, Index(number))
 
 
 _DECODERS: Final[dict[int, Callable[[ReplicaId, ReplicaId, Term, _Fields], AnyMessage]]] = {

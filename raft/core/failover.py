@@ -11,10 +11,12 @@ the voters cannot depose a leader or raise a term, however often they occur. A c
 merely reset produces no report at all. `tests/raft/test_failover.py` checks both.
 
 False reports at a majority cause one unnecessary election, as a short partition would. That is safe
-because nothing depends on how long a voter withholds its vote; leadership transfers and restarts
-already cut that time short. There are no leader leases. Reads, including those with bounded
-staleness, are confirmed by a quorum after they were requested; TTLs and locks expire only through
-log entries; and CheckQuorum counts only the replies that the leader receives.
+because nothing depends on a voter waiting for its election timeout; leadership transfers and
+restarts already cut that time short. A read lease depends only on the separate, shorter hold that a
+voter grants explicitly (`leases.py`), and the turns below start when that hold ends. All other
+reads, including those with bounded staleness, are confirmed by a quorum after they were requested;
+TTLs and locks expire only through log entries; and CheckQuorum counts only the replies that the
+leader receives.
 
 All followers get the report at almost the same time, so random timeouts would have to be long to
 make split votes rare. Instead the voters take turns, in the order of their node names. All groups

@@ -152,6 +152,36 @@ class ReadReply(NamedTuple):
     index: Index  # type: ignore[assignment]  # shadows the unused tuple.index
 
 
+class LeaseRequest(NamedTuple):
+    """The leader's request for a read lease (`leases.py`). `stamp` is the time on its clock."""
+
+    source: ReplicaId
+    target: ReplicaId
+    term: Term
+    stamp: int
+
+
+class LeaseGrant(NamedTuple):
+    """A follower's assurance that it will not vote for a while. It echoes the request's stamp."""
+
+    source: ReplicaId
+    target: ReplicaId
+    term: Term
+    stamp: int
+
+
+class LeaseRelease(NamedTuple):
+    """The leader's notice that it no longer counts any grant up to `stamp`."""
+
+    source: ReplicaId
+    target: ReplicaId
+    term: Term
+    stamp: int
+
+
+EarlyMessage = AppendEntries | Heartbeat | LeaseRequest | LeaseRelease
+"""The messages that a leader may send while its own save is in flight."""
+
 AnyMessage = (
     RequestVote
     | VoteReply
@@ -163,4 +193,7 @@ AnyMessage = (
     | TimeoutNow
     | ReadRequest
     | ReadReply
+    | LeaseRequest
+    | LeaseGrant
+    | LeaseRelease
 )

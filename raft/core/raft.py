@@ -2,7 +2,8 @@
 
 The core is synchronous and performs no I/O. It receives messages and the current time, and returns
 effects as `Ready` values, which a *driver* (`raft/host/replica.py`) executes. It uses no clock,
-disk, socket or global RNG, so its behavior depends only on its inputs.
+disk, socket or global RNG, so its behavior depends only on its inputs. For read leases, these
+include the readings of a clock that the driver provides (`leases.py`).
 
 Roles change only in the `_become_*` methods. Candidate state lives in a `Candidacy` and leader
 state in a `Leader`, and each is discarded when the role ends. Hosts run a subclass with fast paths
@@ -30,6 +31,7 @@ from raft.core.election import Candidacy
 from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.failover import Failover
 from raft.core.leader import Leader
+from raft.core.leases import LeaseOptions, VoteHold
 from raft.core.log import Log
 from raft.core.messages import (
     AnyMessage,
@@ -38,6 +40,9 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
+    LeaseRelease,
+    LeaseRequest,
     ReadReply,
     ReadRequest,
     RequestVote,
@@ -85,6 +90,7 @@ class Raft(RaftStatus):
         now: The event loop's time, in seconds.
         shared_timeout: The election timeout shared by the node's replicas, or None to use only
             `rng`.
+        leases: The node's part in read leases, or None if it has never had any.
     """
 
     __slots__ = (
@@ -108,6 +114,7 @@ class Raft(RaftStatus):
         rng: Random,
         now: float,
         shared_timeout: SharedElectionTimeout | None = None,
+        leases: LeaseOptions | None = None,
     ) -> None:
         super().__init__(
             State(
@@ -118,6 +125,7 @@ class Raft(RaftStatus):
                 applied=applied,
                 rng=rng,
                 shared_timeout=shared_timeout,
+                leases=leases,
             )
         )
         self._reported_hard_state = hard_state
@@ -138,7 +146,10 @@ class Raft(RaftStatus):
         if self._leader is not None:
             self._leader.tick(now)
             self._maybe_step_down()
-        elif now >= self._state.election_deadline and self._state.promotable:
+            return
+        if self._state.vote_hold is not None:
+            self._tick_vote_hold(self._state.vote_hold, now)
+        if now >= self._state.election_deadline and self._state.promotable:
             if not self._state.config.checks_quorum:
                 self._become_candidate(now, transfer=False)
             elif self._candidacy is not None and self._candidacy.should_keep_waiting:
@@ -146,6 +157,18 @@ class Raft(RaftStatus):
                 self._state.restart_election_timer(now)
             else:
                 self._become_pre_candidate(now)
+
+    def _tick_vote_hold(self, hold: VoteHold, now: float) -> None:
+        """Retry the deferred messages, and postpone a campaign until the hold has ended."""
+        if now >= hold.retry_at:
+            for message in hold.take_deferred():
+                self.step(message, now)
+        if now >= self._state.election_deadline:
+            self._state.election_deadline = now + hold.remaining()
+
+    def _defer_if_held(self, message: RequestVote | TimeoutNow, now: float) -> bool:
+        hold = self._state.vote_hold
+        return hold is not None and hold.defer(message, now)
 
     def report_leader_down(self, now: float) -> None:
         """Forget the leader, whose process was reported down, and schedule an early pre-vote.
@@ -162,6 +185,8 @@ class Raft(RaftStatus):
         ):
             return
         self._become_follower(state.term, NO_REPLICA, now)
+        if state.vote_hold is not None:
+            now += state.vote_hold.remaining()  # the voters take their turns after the hold
         state.failover = Failover(state.config, state.log.membership, state.id, leader, now)
         state.election_deadline = state.failover.first_attempt(now)
 
@@ -200,12 +225,22 @@ class Raft(RaftStatus):
             case TimeoutNow():
                 # The leader requested this election, so it bypasses PreVote and the live-leader
                 # check.
+                if self._defer_if_held(message, now):
+                    return
                 if state.role is not Role.LEADER and state.promotable:
                     self._become_candidate(now, transfer=True)
             case ReadRequest():
                 self._on_read_request(message)
             case ReadReply():
                 self._forwarded_reads.handle_reply(message)
+            case LeaseRequest():
+                self._on_lease_request(message)
+            case LeaseGrant():
+                if self._leader is not None:
+                    self._leader.handle_lease_grant(message)
+            case LeaseRelease():
+                if state.vote_hold is not None:
+                    state.vote_hold.release(message, now)
             case _:
                 assert_never(message)
 
@@ -241,6 +276,8 @@ class Raft(RaftStatus):
             # section 4.2.3).
             if request.pre:
                 election.reject_vote_request(state, request)
+            return
+        if self._defer_if_held(request, now):
             return
         if request.term > state.term and not request.pre:
             self._become_follower(request.term, NO_REPLICA, now)
@@ -330,6 +367,16 @@ class Raft(RaftStatus):
         else:
             respond_to_read(self._state, read, Index(0))
 
+    def _on_lease_request(self, request: LeaseRequest) -> None:
+        """Grant a lease to the current leader.
+
+        A replica that has forgotten the leader grants none, because its pre-vote may yet succeed.
+        """
+        state, hold = self._state, self._state.vote_hold
+        if hold is not None and state.lease_clock is not None and state.leader == request.source:
+            hold.grant(request)
+            state.messages.append(LeaseGrant(state.id, request.source, state.term, request.stamp))
+
     # Driver interface
 
     def is_active(self, voter: ReplicaId, now: float) -> bool:
@@ -360,6 +407,18 @@ class Raft(RaftStatus):
             self._forwarded_reads.piggyback_read(context)
         else:
             self._forwarded_reads.forward(context, self._now)
+
+    def leased_read_index(self) -> Index:
+        """Return the index for a read that has already arrived, or 0 without a valid read lease.
+
+        A leader may also queue requests for a lease, which appear in `ready()`.
+        """
+        return self._leader.leased_read_index() if self._leader is not None else Index(0)
+
+    @property
+    def has_early_messages(self) -> bool:
+        """Whether the next `Ready` has any `early_messages` so far."""
+        return bool(self._state.early_messages)
 
     def change_members(
         self,

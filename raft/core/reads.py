@@ -9,7 +9,8 @@ read arrived.** The leader uses its commit index as the read index, under two co
    proves that no later leader had been elected when the read arrived.
 
 etcd#7331 and TiKV#6340 are examples of what goes wrong otherwise. One heartbeat round confirms all
-reads that are pending when it starts. Later reads wait for the next round.
+reads that are pending when it starts. Later reads wait for the next round. A read lease can replace
+the second condition (`leases.py`), but no read in this module uses one.
 
 **Follower reads** need one acknowledgment fewer. The follower sent its `ReadRequest` in this term
 and after the read arrived, so it had not voted in a later term by then. If the leader and that

@@ -5,7 +5,7 @@ Safety depends on executing them in field order. Only `raft/host/replica.py` exe
 
 from typing import Final, NamedTuple
 
-from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
+from raft.core.messages import AnyMessage, EarlyMessage
 from raft.types import Entry, HardState, Index, ReplicaId, SnapshotMeta
 
 
@@ -25,7 +25,7 @@ class Ready(NamedTuple):
     The driver must execute them in this order:
 
     1. Send `early_messages`, which may overlap with step 2. It contains the leader's appends
-       (dissertation, section 10.2.1) and heartbeats, whose term is already durable.
+       (dissertation, section 10.2.1), heartbeats and lease messages, whose term is already durable.
     2. Persist `hard_state` and `entries` in one atomic batch. The entries replace any existing ones
        from `entries[0].index` onward. Then install `snapshot`, in separate steps that tolerate a
        crash at any point (`Replica._install_snapshot`).
@@ -37,7 +37,7 @@ class Ready(NamedTuple):
     5. Serve each of `reads` once the applied index reaches its read index.
     """
 
-    early_messages: tuple[AppendEntries | Heartbeat, ...] = ()
+    early_messages: tuple[EarlyMessage, ...] = ()
     hard_state: HardState | None = None  # None if unchanged
     snapshot: SnapshotMeta | None = None  # the staged snapshot to install; the log restarts there
     entries: tuple[Entry, ...] = ()

@@ -1,14 +1,16 @@
 """A replica's Raft state (figure 2) and the effects pending for the next `ready()`."""
 
 from collections import deque
+from collections.abc import Callable
 from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
 from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.failover import Failover
+from raft.core.leases import LeaseOptions, VoteHold
 from raft.core.log import Log, entry_bytes
-from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
+from raft.core.messages import AnyMessage, EarlyMessage
 from raft.core.quorum import VoterConfig
 from raft.core.ready import ReadState
 from raft.types import (
@@ -43,6 +45,8 @@ class State:
         last_contact: The event loop time of the last message from the leader of `term`.
         election_deadline: A message from the leader or a granted vote resets this deadline.
         failover: The schedule of early pre-votes, if the leader of `term` was reported down.
+        lease_clock: The lease clock if read leases are enabled, or None.
+        vote_hold: Keeps this replica from voting and campaigning after it granted a read lease.
         slow_disk_at: The last time that this replica, as leader, found its disk to be the
             bottleneck.
         installing: The snapshot that is replacing the state and log, until `on_persisted` reports
@@ -72,6 +76,7 @@ class State:
         "last_contact",
         "leader",
         "leader_match",
+        "lease_clock",
         "log",
         "messages",
         "reads",
@@ -82,6 +87,7 @@ class State:
         "slow_disk_at",
         "term",
         "vote",
+        "vote_hold",
     )  # fmt: skip
 
     def __init__(
@@ -94,6 +100,7 @@ class State:
         applied: Index,
         rng: Random,
         shared_timeout: SharedElectionTimeout | None = None,
+        leases: LeaseOptions | None = None,
     ) -> None:
         assert log.start.last.index <= applied <= log.last.index, (
             f"applied index {applied} is outside the log [{log.start.last.index}, {log.last.index}]"
@@ -115,8 +122,14 @@ class State:
         self.installing: SnapshotMeta | None = None
         self.leader_match = EntryId(Index(0), Term(0))
         self.apply_throttled = False
+        self.lease_clock: Callable[[], float] | None = None
+        self.vote_hold: VoteHold | None = None
+        if leases is not None:
+            self.lease_clock = leases.clock if leases.enabled else None
+            # A grant is sent only after its term is durable, so a new replica has made none.
+            self.vote_hold = VoteHold(leases.clock, may_have_granted=self.term > 0)
 
-        self.early_messages: list[AppendEntries | Heartbeat] = []
+        self.early_messages: list[EarlyMessage] = []
         self.messages: list[AnyMessage] = []
         self.reads: list[ReadState] = []
         self.send_snapshot: list[ReplicaId] = []

@@ -113,7 +113,21 @@ class RaftStatus:
         """The event loop time at which `tick` must next be called, or infinity."""
         if self._leader is not None:
             return self._leader.deadline
-        return self._state.election_deadline if self._state.promotable else NEVER
+        state = self._state
+        deadline = state.election_deadline if state.promotable else NEVER
+        hold = state.vote_hold
+        return deadline if hold is None or deadline < hold.retry_at else hold.retry_at
+
+    @property
+    def uses_leases(self) -> bool:
+        """Whether read leases are enabled on this replica."""
+        return self._state.lease_clock is not None
+
+    @property
+    def holds_lease(self) -> bool:
+        """Whether this replica is the leader and holds a read lease at this instant."""
+        lease = self._leader.lease if self._leader is not None else None
+        return lease is not None and lease.is_held(lease.clock())
 
     def is_failing_over(self, now: float) -> bool:
         """Return whether the leader was just reported down, so an early election is expected."""

@@ -18,6 +18,9 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
+    LeaseRelease,
+    LeaseRequest,
     ReadReply,
     ReadRequest,
     RequestVote,
@@ -87,6 +90,8 @@ def format_message(message: AnyMessage) -> str:
             return f"InstallSnapshot term={term} {format_snapshot(snapshot)}"
         case TimeoutNow(_, _, term):
             return f"TimeoutNow term={term}"
+        case LeaseRequest() | LeaseGrant() | LeaseRelease():
+            return f"{type(message).__name__} term={message.term} stamp={message.stamp}"
         case ReadRequest(_, _, term, context):
             return f"ReadRequest term={term} {format_context(context)}"
         case ReadReply(_, _, term, context, index):

@@ -20,6 +20,7 @@ from typing import Final
 from raft.core.config import RaftConfig
 from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.entry_cache import EntryCache
+from raft.core.leases import LeaseOptions
 from raft.core.log import Log
 from raft.core.membership import IDS_SKIPPED, members
 from raft.core.quorum import VoterConfig
@@ -129,6 +130,7 @@ class Host:
         config: The Raft configuration of all groups.
         rng: The RNG for election timeouts.
         boot: A number that is unique to this process among all starts of the node.
+        leases: The node's part in read leases, or None if it has never had any.
     """
 
     def __init__(
@@ -144,6 +146,7 @@ class Host:
         rng: Random,
         boot: int,
         compaction: CompactionConfig | None = None,
+        leases: LeaseOptions | None = None,
     ) -> None:
         self.node, self.address = node, address
         self.replicas: dict[GroupId, Replica] = {}
@@ -158,6 +161,7 @@ class Host:
         self._sender = sender
         self._codec = codec
         self._config = config
+        self._leases = leases
         self._compaction = compaction or CompactionConfig()
         self._rng = rng
         self._shared_timeout = SharedElectionTimeout(Random(rng.random()))
@@ -310,6 +314,7 @@ class Host:
             rng=Random(f"{self._rng.random()}/{gid}"),
             now=self._loop.time(),
             shared_timeout=self._shared_timeout,
+            leases=self._leases,
         )
         replica = Replica(
             saved.record,

@@ -35,6 +35,7 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
     ReadReply,
     ReadRequest,
     TimeoutNow,
@@ -88,7 +89,7 @@ FINAL_BATCHES_MAX: Final = 16
 lost. An overloaded node may have megabytes left, and applying them all would stall every group on
 the node.
 """
-TERM_ONLY: Final = (Heartbeat, HeartbeatReply, ReadRequest, ReadReply, TimeoutNow)
+TERM_ONLY: Final = (Heartbeat, HeartbeatReply, ReadRequest, ReadReply, TimeoutNow, LeaseGrant)
 """Messages that depend on the term but not on entries that are being saved, so they need not wait
 for those entries. A read index is already committed, even if it is not yet on the local disk.
 """
@@ -130,6 +131,7 @@ class Replica:
         "elections_won",
         "gid",
         "id",
+        "leased_reads",
         "reads",
         "record",
         "stop_reason",
@@ -170,6 +172,8 @@ class Replica:
         self._leader_until = -inf
         self.elections_won = 0
         """The number of times this replica has become leader since it started."""
+        self.leased_reads = 0
+        """The number of reads that a lease has confirmed since this replica started."""
         self._seen_addresses: dict[ReplicaId, str] = {}  # the source of each replica's last frame
         self._addresses: dict[ReplicaId, str] = {}  # addresses from the membership
         self._cached_membership: Membership | None = None
@@ -280,6 +284,27 @@ class Replica:
         else:
             self.reads.waiting.append(future)
             self._wake(self)
+        return future
+
+    def leased_read_barrier(self) -> "asyncio.Future[None] | None":
+        """Like `read_barrier`, but skip the ReadIndex round if this replica holds a read lease.
+
+        The result then depends on clocks (`raft/core/leases.py`).
+
+        Returns:
+            None if the applied state may be read immediately, or else the future to wait for.
+        """
+        core = self.core
+        index = core.leased_read_index() if self.stop_reason is None else Index(0)
+        if not index:
+            return self.read_barrier()  # its turn also sends the requests for a lease
+        self.leased_reads += 1
+        if core.has_early_messages:
+            self._wake(self)
+        if index <= self.applied:
+            return None
+        future: asyncio.Future[None] = self._loop.create_future()
+        self.reads.ready.append((index, [future]))
         return future
 
     def capture_after(self, data: bytes, callback: Callable[[Capture], None]) -> Callable[[], None]:

@@ -414,6 +414,12 @@ def _raft_metrics(host: Host) -> Iterator[Family]:
         "group",
         [(gid, own.elections_won) for gid, own in replicas],
     )
+    yield _counters(
+        "shardkv_raft_leased_reads",
+        "Number of gets that this replica served under a read lease, without a heartbeat round.",
+        "group",
+        [(gid, own.leased_reads) for gid, own in replicas],
+    )
     behind = GaugeMetricFamily(
         "shardkv_raft_follower_lag_entries",
         "Number of entries that a member has not acknowledged; reported by the leader.",

@@ -214,6 +214,11 @@ class NodeConfig:
         Key(INTEGER, "maximum Raft election timeout. Must be greater than election_min_ms, so that "
         "split votes are rare", default=1000, low=31, high=1_200_000, unit="ms")
     )  # fmt: skip
+    read_leases: bool = _key(
+        Key(BOOLEAN, "let a leader serve gets under a short lease, without contacting its "
+        "followers. Such a get can be stale if a node's clock runs more than 10% fast or slow. "
+        "Takes effect in groups whose leader and a majority of voters have it on", default=False)
+    )  # fmt: skip
     raft_log_bytes_max: int = _key(
         Key(INTEGER, "size at which a group's Raft log is compacted up to its snapshot. The "
         "threshold is 8 times higher if the entries are 128 KiB or larger",

@@ -23,6 +23,9 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
+    LeaseRelease,
+    LeaseRequest,
     ReadReply,
     ReadRequest,
     RequestVote,
@@ -48,6 +51,9 @@ MESSAGES: list[AnyMessage] = [
     TimeoutNow(N1, N2, T3),
     ReadRequest(N1, N2, T3, b"boot/1"),
     ReadReply(N1, N2, T3, b"boot/1", Index(7)),
+    LeaseRequest(N1, N2, T3, 7),
+    LeaseGrant(N1, N2, T3, 7),
+    LeaseRelease(N1, N2, T3, 7),
 ]
 
 

@@ -297,6 +297,7 @@ STIRRING: dict[str, Callable[[QuiescentRaft], object]] = {
     "step": lambda r: r.step(beat_reply(2, r, 2, 1), r._now),
     "propose": lambda r: r.propose(b"x"),
     "read_index": lambda r: r.read_index(b"r"),
+    "leased_read_index": lambda r: r.leased_read_index(),
     "change_members": lambda r: r.change_members(remove=[N3]),
     "transfer_leadership": lambda r: r.transfer_leadership(N2),
     "on_persisted": lambda r: r.on_persisted(Index(1), T1),

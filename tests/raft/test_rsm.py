@@ -49,6 +49,9 @@ class FakeReplica:
             future.set_exception(NotLeader(self.leader))
         return future
 
+    def leased_read_barrier(self) -> "asyncio.Future[None]":
+        return self.read_barrier()
+
     def append(self, kind: EntryKind, data: bytes = b"") -> Entry:
         entry = Entry(Index(len(self.log) + 1), self.term, kind, data)
         self.log.append(entry)

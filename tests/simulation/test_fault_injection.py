@@ -26,6 +26,7 @@ from simulator.nemesis import (
     FAULTS,
     INJECTED_ELSEWHERE,
     NAMED_FAULTS,
+    OPTIONAL_FAULTS,
     RARE_FAULTS,
     TIMED_FAULTS,
     Nemesis,
@@ -51,7 +52,7 @@ def test_every_fault_kind_has_an_implementation() -> None:
         return set(nemesis._injectors)
 
     kinds = {*FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *NAMED_FAULTS, *TIMED_FAULTS}
-    assert run(main()) | INJECTED_ELSEWHERE == kinds
+    assert run(main()) | INJECTED_ELSEWHERE == kinds | set(OPTIONAL_FAULTS)
 
 
 def test_swarm_draws_every_fault_kind_and_rare_ones_seldom() -> None:

@@ -8,6 +8,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.network import SimNetwork, SimTransport
 from labrpc.transport import Address, Channel
 from raft.core.config import RaftConfig
+from raft.core.leases import LeaseOptions
 from raft.disk.log_store import LogStore
 from raft.disk.records import NodeIdentity, ReplicaRecord
 from raft.host.frames import FrameCodec
@@ -95,6 +96,7 @@ class Node:
             rng=world.chance.rng(f"host/{self.name}/{self._boot}"),
             boot=self._boot,
             compaction=world.compaction,
+            leases=world.leases,
         )
         transport.listen(self.host.receive)
         transport.on_peer_down(self.host.on_peer_down)
@@ -134,11 +136,13 @@ class World:
         *,
         config: RaftConfig | None = None,
         compaction: CompactionConfig | None = None,
+        leases: LeaseOptions | None = None,
     ) -> None:
         self.chance = Chance(seed)
         self.network = SimNetwork(self.chance)
         self.config = config or RaftConfig()
         self.compaction = compaction
+        self.leases = leases
         self.nodes: dict[str, Node] = {}
 
     def make_node(self, name: str) -> Node:

@@ -18,6 +18,7 @@ from functools import partial
 from random import Random
 
 from raft.core.config import MIB, Mode, RaftConfig
+from raft.core.leases import LeaseOptions
 from raft.core.log import Log
 from raft.core.messages import (
     AnyMessage,
@@ -211,10 +212,15 @@ class Cluster:
             applied=image.start.last.index,
             rng=Random(f"{self.seed}/{node.id}/{node.life}"),
             now=self.now,
+            leases=self.lease_options(node),
         )
         node.commit_seen = node.core.commit
         node.led_term = Term(0)
         self.turn(node)
+
+    def lease_options(self, node: Node) -> LeaseOptions | None:
+        """Return a starting node's part in read leases. See `lease_sim.py`."""
+        return None
 
     def crash(self, node: Node) -> None:
         node.core = None

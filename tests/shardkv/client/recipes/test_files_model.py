@@ -23,6 +23,7 @@ from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
+from shardkv.protocol.kv import RowWithTtl
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.lists import Listed
 from shardkv.server.key_expiry import TtlElapsed
@@ -151,6 +152,9 @@ class Keys:
         row = self.now(key)
         await self.answer(False)
         return row
+
+    async def start_get(self, key: bytes) -> RowWithTtl:
+        return RowWithTtl(*await self.row_of(key, None), None)
 
     async def near_row_of(self, key: bytes, timeout: float | None) -> Row:
         """Read from a replica that may not have the row yet."""
@@ -346,6 +350,7 @@ class World:
     def clerk(self) -> Any:
         return SimpleNamespace(
             files=self.files,
+            start_get=self.keys.start_get,
             put=self.keys.put,
             set_ttls=self.keys.set_ttls,
             get_ttl=self.keys.get_ttl,
@@ -447,6 +452,7 @@ def test_file_commit_racing_any_gc_step_is_safe(call: int, monkeypatch: pytest.M
 
         monkeypatch.setattr(keys, "txn", late)
         clerk.files = SimpleNamespace(names=step(world.files.names))
+        clerk.start_get = step(clerk.start_get)
         clerk.put, clerk.set_ttls = step(clerk.put), step(clerk.set_ttls)
         cleaner = FileGarbageCollector(keys.server(), lambda: clerk)
         writing = asyncio.ensure_future(written(world.files, b"x" * 35))

@@ -1,0 +1,90 @@
+"""Tests for read leases on simulated clusters: which reads use them, and runs under faults."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from raft.core.leases import LeaseOptions, VoteHold
+from shardkv.client.clerk import Clerk
+from shardkv.node import file_gc
+from shardkv.redis import segment_gc
+from simulator.cluster import SimCluster
+from simulator.read_leases import READ_LEASES
+from simulator.scenario import Played, ScenarioConfig, play
+from tests.support.seeds import some
+
+SHORT = ScenarioConfig(
+    seconds=3.0, nodes=3, groups=1, faults=("transfer", "pause", "kill"), also=(READ_LEASES,)
+)
+
+
+async def lock_once(kv: Clerk) -> None:
+    async with kv.lock("lock"):
+        pass
+
+
+async def list_all(kv: Clerk) -> None:
+    assert [row async for row in kv.list("")]
+
+
+READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
+    "get": (lambda kv: kv.get("a"), 1),
+    "snapshot": (lambda kv: kv.snapshot(["a", "b"]), 0),
+    "ttl": (lambda kv: kv.get_with_ttl("a"), 0),
+    "spread": (lambda kv: asyncio.gather(*[kv.get("a", consistency="spread") for _ in "abc"]), 0),
+    "list": (list_all, 0),
+    "lock": (lock_once, 0),
+    "file_gc": (lambda kv: file_gc.is_referenced(kv, b"a", "0" * 32), 0),
+    "segment_gc": (lambda kv: segment_gc._value_at(kv, b"a"), 0),
+}
+
+
+@pytest.mark.parametrize("name", READS)
+def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
+    async def main() -> None:
+        cluster = SimCluster(Chance("leases"), nodes=3, groups=1)
+        options = LeaseOptions(True, asyncio.get_running_loop().time)
+        cluster.lease_options = lambda node, start: options
+        kv, _ = await cluster.bootstrap()
+        await kv.put("a", "1")
+        read, expected = READS[name]
+        await read(kv)  # opens its sessions and connections
+        hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
+        replicas = [replica for host in hosts for replica in host.replicas.values()]
+        while not any(replica.core.holds_lease for replica in replicas):
+            await kv.get("a")
+        before = sum(replica.leased_reads for replica in replicas)
+
+        await read(kv)
+
+        assert sum(replica.leased_reads for replica in replicas) - before == expected
+
+    run(main())
+
+
+@pytest.mark.parametrize("seed", some(range(1, 7)))
+def test_invariants_hold_with_leases_under_faults(seed: int) -> None:
+    outcome, _ = play(seed, SHORT)
+
+    assert outcome.probes["read confirmed by a lease"] > 0
+
+
+@pytest.mark.release
+def test_simulator_detects_followers_that_ignore_their_hold(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(VoteHold, "remaining", lambda self: 0.0)
+    config = ScenarioConfig(
+        seconds=15.0,
+        nodes=3,
+        groups=2,
+        faults=("reset", "isolate", "flapping"),
+        also=(READ_LEASES,),
+    )
+
+    with pytest.raises(Played, match="R19"):
+        for seed in range(1, 20):
+            play(seed, config)
