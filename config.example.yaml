@@ -32,10 +32,15 @@ node: n1
 # (host or off; SHARDKV_LISTEN_HOST, --listen-host)
 #listen_host: off
 
-# allow peers and clients to use direct connections on ephemeral ports. These are much faster than
-# gRPC, which remains the fallback if such a port is unreachable
+# allow peers and clients to use direct connections. These are faster than gRPC, which remains the
+# fallback if their ports are unreachable
 # (true or false; SHARDKV_DIRECT_CONNECTIONS, --direct-connections)
 #direct_connections: true
+
+# distance from the client and peer ports to their ports for direct connections, or 0 for ephemeral
+# ports. An ephemeral port also replaces one that is in use
+# (integer, 0 to 65535; SHARDKV_DIRECT_PORT_OFFSET, --direct-port-offset)
+#direct_port_offset: 4
 
 # allow any client to write with GET /set, not only curl, wget and HTTPie on the node's own machine.
 # Any program that follows links can then trigger writes

@@ -47,7 +47,7 @@ ENV PATH=/opt/shardkv/bin:$PATH \
 USER 65532:65532
 WORKDIR /var/lib/shardkv
 VOLUME ["/var/lib/shardkv"]
-EXPOSE 7400 7401 7402
+EXPOSE 7400 7401 7402 7404 7405
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["shardkv", "probe", "ready"]
 ENTRYPOINT ["shardkv"]

@@ -121,6 +121,29 @@ def check_hooks(name: str, text: str, *, upgrade: bool) -> Iterator[str]:
             yield f"{name}: {job['metadata']['name']} can outlast Helm's default timeout"
 
 
+def check_direct_ports() -> Iterator[str]:
+    """Check that the pods, the headless Service and the NetworkPolicy follow the direct ports."""
+    cases: list[tuple[dict[str, object], dict[str, int]]] = [
+        ({}, {"client-direct": 7404, "peer-direct": 7405}),
+        ({"settings": {"direct_port_offset": 100}}, {"client-direct": 7500, "peer-direct": 7501}),
+        ({"settings": {"direct_port_offset": 0}}, {}),
+        ({"settings": {"direct_connections": False}}, {}),
+        ({"ports": {"http": 7404}}, {"peer-direct": 7405}),
+        ({"ports": {"peer": 65535}}, {"client-direct": 7404}),
+    ]
+    for values, expected in cases:
+        found = documents(rendered(values | {"networkPolicy": {"enabled": True}}))
+        specs = {(one["kind"], one["metadata"]["name"]): one.get("spec", {}) for one in found}
+        (container,) = specs["StatefulSet", "shardkv"]["template"]["spec"]["containers"]
+        for ports in (container["ports"], specs["Service", "shardkv-nodes"]["ports"]):
+            numbers = {one["name"]: one.get("containerPort", one.get("port")) for one in ports}
+            if {name: port for name, port in numbers.items() if "direct" in name} != expected:
+                yield f"{values}: unexpected ports {numbers}"
+        for rule in specs["NetworkPolicy", "shardkv"]["ingress"][1:]:
+            if ({"port": "client-direct"} in rule["ports"]) != ("client-direct" in expected):
+                yield f"{values}: the NetworkPolicy has unexpected ports {rule['ports']}"
+
+
 def check_chart() -> Iterator[str]:
     for values_file in (None, *sorted((CHART / "ci").glob("*.yaml"))):
         if values_file is not None and values_file.name == "refused.yaml":
@@ -218,7 +241,7 @@ def main() -> int:
         PLAIN.write_text(HEADING + rendered({}, hooks=False))
         print(f"wrote {PLAIN}")
         return 0
-    checks = (check_programs, check_chart, check_plain, check_compose)
+    checks = (check_programs, check_chart, check_direct_ports, check_plain, check_compose)
     failures = 0
     for check in checks:
         found = list(check())

@@ -42,13 +42,17 @@ services:
     <<: *container
     entrypoint: [sleep, infinity]
     healthcheck: {test: [CMD, "true"]}
+    # Each node's client port, HTTP port and port for clients' direct connections.
     ports:
       - "127.0.0.1:7400:7400"
       - "127.0.0.1:7402:7402"
+      - "127.0.0.1:7404:7404"
       - "127.0.0.1:7410:7410"
       - "127.0.0.1:7412:7412"
+      - "127.0.0.1:7414:7414"
       - "127.0.0.1:7420:7420"
       - "127.0.0.1:7422:7422"
+      - "127.0.0.1:7424:7424"
 
   kv-0:
     <<: *container

@@ -60,9 +60,16 @@ spec:
     - name: http
       port: 7402
       targetPort: http
+    - name: client-direct
+      port: 7404
+      targetPort: client-direct
+    - name: peer-direct
+      port: 7405
+      targetPort: peer-direct
 ---
 # The client Service routes to any ready node. Every node serves all keys over HTTP and gives
-# clients the addresses of the other nodes.
+# clients the addresses of the other nodes. It has no port for direct connections, because it could
+# route one to another node than the one that offered it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -196,6 +203,10 @@ spec:
               containerPort: 7401
             - name: http
               containerPort: 7402
+            - name: client-direct
+              containerPort: 7404
+            - name: peer-direct
+              containerPort: 7405
           # /livez succeeds while the node waits for bootstrap or replays its log.
           startupProbe:
             httpGet:

@@ -142,6 +142,7 @@ class _NodeCollector(Collector):
         yield from _access_metrics(start.access())
         yield from _replica_metrics(status)
         yield _frame_metric(start.frames())
+        yield from _direct_connection_metrics(start)
         yield from _disk_metrics(start, self._sizes)
         if start.tls_not_after is not None:
             yield _gauge(
@@ -467,6 +468,22 @@ def _frame_metric(counts: Mapping[str, int]) -> Family:
         "disconnected), received, and received but failed (a bug on either side; see the log).",
         "outcome",
         sorted(counts.items()),
+    )
+
+
+def _direct_connection_metrics(start: StartingNode) -> Iterator[Family]:
+    yield _gauges(
+        "shardkv_direct_fallback_streams",
+        "Number of open streams that use gRPC because they could not open a direct connection.",
+        "port",
+        start.fallback_streams().items(),
+    )
+    yield _counters(
+        "shardkv_direct_offers_missed",
+        "Offers of a direct connection that the caller waited for but did not accept, usually "
+        "because a firewall blocks the port.",
+        "port",
+        start.offers_missed().items(),
     )
 
 

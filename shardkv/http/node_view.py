@@ -52,6 +52,10 @@ class StartingNode(NamedTuple):
     tracing: "Tracing | None" = None
     frames: Callable[[], Mapping[str, int]] = dict
     """Returns the counts of peer frames by outcome (`GrpcTransport.frames`)."""
+    fallback_streams: Callable[[], Mapping[str, int]] = dict
+    """Returns `GrpcServer.fallback_streams` of the client and peer ports."""
+    offers_missed: Callable[[], Mapping[str, int]] = dict
+    """Returns `GrpcServer.offers_missed` of the client and peer ports."""
     has_disk_space: Callable[[], bool] = lambda: True
     """Returns whether there is enough free disk space for client writes."""
     locations: Callable[[], Iterable[NodeLocation]] = tuple

@@ -137,10 +137,13 @@ class NodeConfig:
             default=OFF)
     )  # fmt: skip
     direct_connections: bool = _key(
-        Key(BOOLEAN, "allow peers and clients to use direct connections on ephemeral ports. These "
-        "are much faster than gRPC, which remains the fallback if such a port is "
-        "unreachable",
-            default=True)
+        Key(BOOLEAN, "allow peers and clients to use direct connections. These are faster than "
+        "gRPC, which remains the fallback if their ports are unreachable", default=True)
+    )  # fmt: skip
+    direct_port_offset: int = _key(
+        Key(INTEGER, "distance from the client and peer ports to their ports for direct "
+        "connections, or 0 for ephemeral ports. An ephemeral port also replaces one that is in use",
+            default=4, low=0, high=65_535)
     )  # fmt: skip
     http_get_writes: bool = _key(
         Key(BOOLEAN, "allow any client to write with GET /set, not only curl, wget and HTTPie on "

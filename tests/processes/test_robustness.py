@@ -11,21 +11,18 @@ from tests.robustness.checker import Checker
 from tests.robustness.generator import generate
 from tests.robustness.real import REAL_FEATURES, RealDeployment
 from tests.robustness.runner import Runner
-from tests.support.processes import LISTENING, Cluster, running
+from tests.support.processes import Cluster, running
 
 
-def listening_ports(pid: int) -> set[int]:
+def local_ports(pid: int) -> set[int]:
+    """Return the local ports of a process's TCP sockets, whether they listen or are connected."""
     sockets = set()
     for file in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
             sockets.add(os.readlink(file))
     tables = [Path(f"/proc/{pid}/net/{name}").read_text() for name in ("tcp", "tcp6")]
     rows = [line.split() for table in tables for line in table.splitlines()[1:]]
-    return {
-        int(row[1][-4:], 16)
-        for row in rows
-        if row[3] == LISTENING and f"socket:[{row[9]}]" in sockets
-    }
+    return {int(row[1][-4:], 16) for row in rows if f"socket:[{row[9]}]" in sockets}
 
 
 @pytest.mark.release
@@ -40,6 +37,8 @@ def test_all_interfaces_agree_with_the_model(tmp_path: Path, direct: str, seed: 
     with running(tmp_path, groups=2, shards=4, settings=settings) as cluster:
         asyncio.run(check(cluster))
 
-        # Besides its client, peer and HTTP ports, a node has two for direct connections.
-        counts = {len(listening_ports(node.pid)) for node in cluster.nodes.values()}
-        assert counts == {5 if direct == "true" else 3}
+        for node in cluster.nodes.values():
+            first = int(node.client.rpartition(":")[2])
+            # The ports for direct connections listen only briefly, so look for connections.
+            used = {port - first for port in local_ports(node.pid) if 0 <= port - first < 10}
+            assert used - {4} == ({0, 1, 2, 5} if direct == "true" else {0, 1, 2})

@@ -68,6 +68,7 @@ service:
   sessionAffinity: ""
   annotations: {}
 
+# Direct connections use the ports `settings.direct_port_offset` (default 4) above client and peer.
 ports:
   client: 7400
   peer: 7401
@@ -133,8 +134,8 @@ backup:
     limits:
       memory: 512Mi
 
-# Restrict the client and HTTP ports to the nodes and to pods that match `clientLabels`. Use `from`
-# to allow other sources, such as the Prometheus namespace: `- namespaceSelector: ...`.
+# Restrict the client, direct and HTTP ports to the nodes and to pods that match `clientLabels`. Use
+# `from` to allow other sources, such as the Prometheus namespace: `- namespaceSelector: ...`.
 networkPolicy:
   enabled: false
   clientLabels: {}

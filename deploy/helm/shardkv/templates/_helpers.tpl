@@ -33,6 +33,20 @@ app.kubernetes.io/component: node
 {{- join "," $seeds }}
 {{- end }}
 
+{{- /*
+The port for the direct connections of the port `of` (client or peer), or "" if there is no fixed
+one. Call it with (dict "root" . "of" "client").
+*/}}
+{{- define "shardkv.directPort" -}}
+{{- $settings := default dict .root.Values.settings }}
+{{- $ports := .root.Values.ports }}
+{{- $offset := ternary (int $settings.direct_port_offset) 4 (hasKey $settings "direct_port_offset") }}
+{{- $port := add (int (get $ports .of)) $offset | int }}
+{{- $isOff := has (toString $settings.direct_connections | lower) (list "false" "f" "no" "n" "off" "0") }}
+{{- $isTaken := has $port (list (int $ports.client) (int $ports.peer) (int $ports.http)) }}
+{{- if not (or $isOff $isTaken (gt $port 65535)) }}{{ $port }}{{ end }}
+{{- end }}
+
 {{- define "shardkv.check" -}}
 {{- if and (not .Values.tls.enabled) (not .Values.insecureListen) }}
 {{- fail "tls.enabled is false, so anyone who can reach the pods can read and write; enable TLS or set insecureListen=true to confirm" }}

@@ -30,6 +30,9 @@ spec:
         {{- end }}
       ports:
         - port: client
+        {{- if include "shardkv.directPort" (dict "root" . "of" "client") }}
+        - port: client-direct
+        {{- end }}
     - from:
         - podSelector:
             {{- if .Values.networkPolicy.clientLabels }}
@@ -43,5 +46,8 @@ spec:
         {{- end }}
       ports:
         - port: client
+        {{- if include "shardkv.directPort" (dict "root" . "of" "client") }}
+        - port: client-direct
+        {{- end }}
         - port: http
 {{- end }}

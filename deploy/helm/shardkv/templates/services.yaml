@@ -21,9 +21,17 @@ spec:
     - name: http
       port: {{ .Values.ports.http }}
       targetPort: http
+    {{- range $of := list "client" "peer" }}
+    {{- with include "shardkv.directPort" (dict "root" $ "of" $of) }}
+    - name: {{ $of }}-direct
+      port: {{ . }}
+      targetPort: {{ $of }}-direct
+    {{- end }}
+    {{- end }}
 ---
 # The client Service routes to any ready node. Every node serves all keys over HTTP and gives
-# clients the addresses of the other nodes.
+# clients the addresses of the other nodes. It has no port for direct connections, because it could
+# route one to another node than the one that offered it.
 apiVersion: v1
 kind: Service
 metadata:

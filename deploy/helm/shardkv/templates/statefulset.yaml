@@ -177,6 +177,12 @@ spec:
               containerPort: {{ .Values.ports.peer }}
             - name: http
               containerPort: {{ .Values.ports.http }}
+            {{- range $of := list "client" "peer" }}
+            {{- with include "shardkv.directPort" (dict "root" $ "of" $of) }}
+            - name: {{ $of }}-direct
+              containerPort: {{ . }}
+            {{- end }}
+            {{- end }}
           # /livez succeeds while the node waits for bootstrap or replays its log.
           startupProbe:
             httpGet:
