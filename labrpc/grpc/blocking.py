@@ -1,4 +1,6 @@
-"""A direct connection (`direct.py`) that one thread at a time uses without the event loop.
+"""A connection that one thread at a time uses without the event loop.
+
+This class speaks the protocol of `direct.py`, and `blocking_grpc.py` carries that over gRPC.
 
 The event loop opens the connection, and a thread then makes one call after another on it. A call is
 one `send`, one `poll` and one `recv`. The socket is non-blocking and the wait is in `poll`, which
@@ -29,11 +31,11 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from labrpc.address_book import Peer
 from labrpc.clock import monotonic
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.direct import NoDirectWay
 from labrpc.grpc.keepalive import enable_keepalive
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUESTS, large_head
 from labrpc.limits import MESSAGE_BYTES_MAX
@@ -43,7 +45,7 @@ RECHECK_SECONDS: Final = 0.001
 
 If the peer has closed the connection, the caller then knows that the request was not delivered.
 """
-_LENGTH: Final = Struct(">I")
+LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
 _REPLY_HEAD_BYTES: Final = range(10, 15)
 """Possible sizes of a reply's head: a length, an ID, and two tags with sizes of 1 to 3 bytes."""
@@ -52,7 +54,7 @@ _TLS_RECORD_BYTES: Final = 16 * 1024
 _connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
 
 
-class _Broken(Exception):
+class ConnectionBroken(Exception):
     """The connection failed or timed out.
 
     This is not an `OSError`, because signal handlers often raise one (`TimeoutError`), and their
@@ -68,6 +70,7 @@ class BlockingConnection:
     Attributes:
         is_reusable: Whether every request so far has received its reply.
         is_retired: Whether the connection must not be borrowed again.
+        peer: The process that completed the handshake.
         used_at: When the latest call finished, by `labrpc.clock.monotonic`.
     """
 
@@ -75,6 +78,7 @@ class BlockingConnection:
         self.address = address
         self.is_reusable = True
         self.is_retired = False
+        self.peer = Peer("", "")
         self.used_at = monotonic()
         self._socket = connected
         weakref.finalize(self, connected.close).atexit = False  # exit handlers may make calls
@@ -89,7 +93,7 @@ class BlockingConnection:
         """Make one call on this thread. Results and errors are those of `Transport.call`."""
         now = monotonic()
         self.is_reusable = False
-        if now - self.used_at > RECHECK_SECONDS and self._poll.poll(0):
+        if now - self.used_at > RECHECK_SECONDS and self._was_closed():
             raise Unreachable(f"{self.address} closed the connection")
         self._request_id = number = 3 - self._request_id
         deadline = now + timeout
@@ -98,7 +102,7 @@ class BlockingConnection:
             data = self._read(deadline)
             if not data.startswith(head := _reply_head(number, len(data))):
                 return self._parse_reply(self._read_message(data, deadline))
-        except (_Broken, DecodeError) as error:
+        except (ConnectionBroken, DecodeError) as error:
             why = str(error) or f"timed out after {timeout:g} s"
             raise Unknown(f"no response from {self.address}: {why}") from None
         self.used_at = monotonic()
@@ -131,12 +135,16 @@ class BlockingConnection:
         self.is_retired = True
         self._socket.close()
 
+    def _was_closed(self) -> bool:
+        """Return whether the peer has closed the connection, while no request is pending."""
+        return bool(self._poll.poll(0))
+
     def _send(self, data: bytes | memoryview, deadline: float) -> None:
         if self._tls is not None:
             try:
                 self._tls.write(data)
             except ssl.SSLError as error:
-                raise _Broken(str(error)) from None
+                raise ConnectionBroken(str(error)) from None
             data = self._outgoing.read()
         while True:
             try:
@@ -145,29 +153,29 @@ class BlockingConnection:
                 sent = 0
             except OSError as error:
                 _expect_socket_error(error)
-                raise _Broken(str(error)) from None
+                raise ConnectionBroken(str(error)) from None
             if sent == len(data):
                 return
             data = memoryview(data)[sent:]
             self._poll.register(self._socket, select.POLLOUT)
             if not self._poll.poll(max(deadline - monotonic(), 0) * 1000):
-                raise _Broken
+                raise ConnectionBroken
             self._poll.register(self._socket, select.POLLIN)
 
     def _read_message(self, data: bytes, deadline: float) -> bytes:
         """Read the rest of a message that starts with `data`, and return it without its length."""
-        while len(data) < _LENGTH.size:
+        while len(data) < LENGTH.size:
             data += self._read(deadline)
-        (length,) = _LENGTH.unpack_from(data)
-        missing = _LENGTH.size + length - len(data)
+        (length,) = LENGTH.unpack_from(data)
+        missing = LENGTH.size + length - len(data)
         if not missing:
-            return data[_LENGTH.size :]
-        pieces = [data[_LENGTH.size :]]
+            return data[LENGTH.size :]
+        pieces = [data[LENGTH.size :]]
         while missing > 0 and length <= MESSAGE_BYTES_MAX:
             pieces.append(self._read(deadline))
             missing -= len(pieces[-1])
         if missing:
-            raise _Broken("the reply has an invalid length")
+            raise ConnectionBroken("the reply has an invalid length")
         return b"".join(pieces)
 
     def _read(self, deadline: float) -> bytes:
@@ -180,12 +188,12 @@ class BlockingConnection:
         except BlockingIOError:
             if is_ready:
                 return b""
-            raise _Broken from None
+            raise ConnectionBroken from None
         except OSError as error:
             _expect_socket_error(error)
-            raise _Broken(str(error)) from None
+            raise ConnectionBroken(str(error)) from None
         if not data:
-            raise _Broken("the connection was closed")
+            raise ConnectionBroken("the connection was closed")
         return data if self._tls is None else self._decrypt(self._tls, data)
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
@@ -199,39 +207,44 @@ class BlockingConnection:
         except ssl.SSLWantReadError:
             return plain
         except ssl.SSLError as error:
-            raise _Broken(str(error)) from None
+            raise ConnectionBroken(str(error)) from None
         return plain
 
     # On the event loop
 
-    async def open(self, key: bytes, tls: ssl.SSLContext | None, host: str) -> None:
+    async def present_key(self, key: bytes, tls: ssl.SSLContext | None, host: str) -> None:
         """Perform the TLS handshake, if any, and present the key that the peer has offered.
 
         Raises:
-            OSError: The handshake failed, or the peer did not accept the key.
+            OSError, ConnectionBroken: The handshake failed, or the peer did not accept the key.
         """
-        loop = asyncio.get_running_loop()
-
-        async def received() -> bytes:
-            if not (data := await loop.sock_recv(self._socket, _READ_BYTES)):
-                raise ConnectionResetError("the peer closed the connection")
-            return data
-
-        message = _LENGTH.pack(len(key)) + key
-        if tls is not None:
-            self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-            while not _try_handshake(self._tls):
-                await loop.sock_sendall(self._socket, self._outgoing.read())
-                self._incoming.write(await received())
-            self._tls.write(message)
-            message = self._outgoing.read()
-        await loop.sock_sendall(self._socket, message)
+        await self._start_tls(tls, host)
+        await self._send_async(LENGTH.pack(len(key)) + key)
         reply = b""
-        while len(reply) < _LENGTH.size:
-            data = await received()
-            reply += data if self._tls is None else self._decrypt(self._tls, data)
-        if reply != _LENGTH.pack(0):
+        while len(reply) < LENGTH.size:
+            reply += await self._read_async()
+        if reply != LENGTH.pack(0):
             raise ConnectionResetError("the peer did not accept the key")
+
+    async def _start_tls(self, tls: ssl.SSLContext | None, host: str) -> None:
+        if tls is not None:
+            session = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+            while not _try_handshake(session):
+                await self._send_async(self._outgoing.read())
+                self._incoming.write(await self._read_async())
+            self._tls = session
+
+    async def _send_async(self, data: bytes) -> None:
+        if self._tls is not None and data:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        if data:
+            await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def _read_async(self) -> bytes:
+        if not (data := await asyncio.get_running_loop().sock_recv(self._socket, _READ_BYTES)):
+            raise ConnectionResetError("the peer closed the connection")
+        return data if self._tls is None else self._decrypt(self._tls, data)
 
 
 # With many processes on a core, each wakes up with cold caches, which makes protobuf expensive. A
@@ -245,7 +258,7 @@ def _request_head(number: int, method: str, timeout: float, size: int) -> bytes:
     """Return the bytes that precede a request's body of `size` bytes on the wire."""
     request = wire.Request(id=number, method=method, deadline_ms=int(timeout * 1000) + 1)
     head = large_head(REQUESTS, request, REQUEST_BODY, size)
-    return _LENGTH.pack(len(head) + size) + head
+    return LENGTH.pack(len(head) + size) + head
 
 
 @lru_cache(maxsize=1024)
@@ -257,30 +270,17 @@ def _reply_head(number: int, total: int) -> bytes:
     for head_bytes in _REPLY_HEAD_BYTES:
         if total > head_bytes:
             head = large_head(ANSWERS, wire.Answer(id=number), ANSWER_BODY, total - head_bytes)
-            if _LENGTH.size + len(head) == head_bytes:
-                return _LENGTH.pack(total - _LENGTH.size) + head
+            if LENGTH.size + len(head) == head_bytes:
+                return LENGTH.pack(total - LENGTH.size) + head
     return bytes(total + 1)
 
 
-async def connect(
-    address: str, host: str, port: int, key: bytes, tls: ssl.SSLContext | None, seconds: float
-) -> BlockingConnection:
-    """Open the direct connection that the peer at `address` has offered.
-
-    Raises:
-        NoDirectWay: The connection could not be established within `seconds`.
-    """
-    try:
-        async with asyncio.timeout(seconds):
-            ips = await resolver.resolve(host)
-            connected = await resolver.first_to_connect(
-                ips, lambda ip: _connect_socket(ip, port), socket.socket.close
-            )
-            connection = BlockingConnection(address, connected)
-            await connection.open(key, tls, host)
-    except (OSError, _Broken) as error:
-        raise NoDirectWay(str(error) or type(error).__name__) from None
-    return connection
+async def connect_socket(host: str, port: int) -> socket.socket:
+    """Return a connected socket for a `BlockingConnection`, or raise `OSError`."""
+    ips = await resolver.resolve(host)
+    return await resolver.first_to_connect(
+        ips, lambda ip: _connect_socket(ip, port), socket.socket.close
+    )
 
 
 async def _connect_socket(ip: str, port: int) -> socket.socket:

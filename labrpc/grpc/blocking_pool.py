@@ -15,7 +15,6 @@ import logging
 import os
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -24,8 +23,11 @@ from google.protobuf.message import DecodeError
 from labrpc.clock import monotonic
 from labrpc.grpc import green_threads
 from labrpc.grpc.blocking import BlockingConnection
+from labrpc.grpc.blocking_dialer import open_blocking
+from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.dialer import CLOSE_GRACE_SECONDS, Stream, StreamLost, StreamOpener
 from labrpc.grpc.direct import NoDirectWay
+from labrpc.limits import KEEPALIVE_TIMEOUT_SECONDS
 
 CONNECTIONS_MAX: Final = 8
 """Maximum connections from one client to one node. Further threads use the event loop's."""
@@ -39,6 +41,10 @@ IDLE_SECONDS: Final = 60.0
 BACKOFF_SECONDS_MIN: Final = 1.0
 BACKOFF_SECONDS_MAX: Final = 60.0
 """Bounds of the backoff after a connection could not be opened."""
+PING_SECONDS: Final = KEEPALIVE_TIMEOUT_SECONDS / 6
+"""Interval at which the event loop answers the pings on idle gRPC connections."""
+
+_Reference = weakref.ref[BlockingConnection]
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +55,8 @@ class _NodePool:
     def __init__(self, opener: StreamOpener) -> None:
         self.opener = opener
         self.idle: list[BlockingConnection] = []  # the most recently used is last
-        self.streams: dict[Stream, weakref.ref[BlockingConnection]] = {}  # idle or lent
+        self.connections: dict[_Reference, Stream | None] = {}
+        """All connections, idle or lent, with the gRPC stream of each direct one."""
         self.misses = 0
         self.dial_task: asyncio.Task[None] | None = None
         self.paused_until = 0.0
@@ -60,9 +67,17 @@ class _NodePool:
         connection.is_retired = True
         self.remove_idle(connection)
 
-    def remove_idle(self, connection: BlockingConnection) -> None:
-        with suppress(ValueError):  # a thread holds it
+    def remove_idle(self, connection: BlockingConnection) -> bool:
+        """Take a connection out of the idle list, and return whether it was there."""
+        try:
             self.idle.remove(connection)
+        except ValueError:  # a thread holds it
+            return False
+        return True
+
+    def grpc_connections(self) -> list[BlockingGrpcConnection]:
+        found = (reference() for reference in self.connections)
+        return [one for one in found if isinstance(one, BlockingGrpcConnection)]
 
 
 class BlockingPool:
@@ -77,6 +92,7 @@ class BlockingPool:
         self._nodes: dict[str, _NodePool] = {}
         self._pid = os.getpid()
         self._closed = False
+        self._ping_timer: asyncio.TimerHandle | None = None
 
     # On any thread
 
@@ -111,7 +127,7 @@ class BlockingPool:
             node.misses = 1
         if (
             node.misses >= MISSES_PER_DIAL
-            and len(node.streams) < CONNECTIONS_MAX
+            and len(node.connections) < CONNECTIONS_MAX
             and node.dial_task is None
             and monotonic() >= node.paused_until
             and not self._closed
@@ -127,14 +143,22 @@ class BlockingPool:
     def check_peers(self) -> None:
         """Close the connections whose peers have turned out to be the wrong nodes."""
         for node in self._nodes.values():
-            for stream in list(node.streams):
-                if node.opener.reject_if_wrong_peer(stream):
-                    self._close_stream(node, stream, grace=0)
+            for reference in list(node.connections):
+                connection = reference()
+                if connection is not None and node.opener.reject_if_wrong_peer(connection.peer):
+                    self._close(node, reference, grace=0)
 
     def trim(self) -> None:
-        """Close the connections that were idle for `IDLE_SECONDS` or would block greenlets."""
+        """Close the connections that were idle for `IDLE_SECONDS` or would block greenlets.
+
+        Also close those that speak gRPC when it is time to try direct connections again.
+        """
         for node in self._nodes.values():
             node.misses = 0
+            if node.opener.should_retry_direct:
+                node.opener.cancel_direct_retry()
+                for fallback in node.grpc_connections():
+                    node.retire(fallback)
             for connection in list(node.idle):
                 if (
                     monotonic() - connection.used_at > IDLE_SECONDS
@@ -149,13 +173,15 @@ class BlockingPool:
         for dial in dials:
             dial.cancel()
         for node in self._nodes.values():
-            for stream in list(node.streams):
-                self._close_stream(node, stream, grace=0)
+            for reference in list(node.connections):
+                self._close(node, reference, grace=0)
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
 
     async def _dial(self, node: _NodePool) -> None:
         try:
-            stream, connection = await node.opener.open_blocking()
+            connection, stream = await open_blocking(node.opener)
         except (StreamLost, NoDirectWay, DecodeError) as error:
             log.debug("no blocking connection to %s: %s", node.opener.address, error)
             node.paused_until = monotonic() + node.backoff
@@ -164,25 +190,41 @@ class BlockingPool:
         finally:
             node.dial_task, node.misses = None, 0
         node.backoff = BACKOFF_SECONDS_MIN
-        dropped = partial(self._on_collected, asyncio.get_running_loop(), node, stream)
-        node.streams[stream] = weakref.ref(connection, dropped)
+        on_collected = partial(self._on_collected, asyncio.get_running_loop(), node)
+        reference = weakref.ref(connection, on_collected)
+        node.connections[reference] = stream
         node.idle.append(connection)
-        # A node that shuts down gracefully closes the stream while its last replies are in transit.
-        stream.on_close(partial(self._close_stream, node, stream, grace=CLOSE_GRACE_SECONDS))
+        if stream is not None:
+            # A node that shuts down gracefully closes the stream while replies are in transit.
+            stream.on_close(partial(self._close, node, reference, grace=CLOSE_GRACE_SECONDS))
+        elif self._ping_timer is None:
+            self._answer_pings()
+
+    def _answer_pings(self) -> None:
+        """Keep the idle gRPC connections alive, and repeat that as long as there are any."""
+        self._ping_timer = None
+        for node in self._nodes.values():
+            for connection in node.grpc_connections():
+                if self._ping_timer is None:
+                    loop = asyncio.get_running_loop()
+                    self._ping_timer = loop.call_later(PING_SECONDS, self._answer_pings)
+                is_due = monotonic() - connection.used_at >= PING_SECONDS
+                if is_due and node.remove_idle(connection) and connection.keep_alive():
+                    node.idle.insert(0, connection)
 
     def _on_collected(
-        self, loop: asyncio.AbstractEventLoop, node: _NodePool, stream: Stream, _: object
+        self, loop: asyncio.AbstractEventLoop, node: _NodePool, reference: _Reference
     ) -> None:
         """Free the slot of a connection that has no references left. This may run on any thread."""
         if os.getpid() == self._pid and not loop.is_closed():
-            loop.call_soon_threadsafe(self._close_stream, node, stream, 0)
+            loop.call_soon_threadsafe(self._close, node, reference, 0)
 
-    def _close_stream(self, node: _NodePool, stream: Stream, grace: float) -> None:
-        """Close a stream now, and abort any call in flight on its connection after `grace`."""
-        reference = node.streams.pop(stream, None)
-        if reference is None:
+    def _close(self, node: _NodePool, reference: _Reference, grace: float) -> None:
+        """Close a connection's stream now, and abort any call in flight on it after `grace`."""
+        if reference not in node.connections:
             return
-        stream.cancel()
+        if (stream := node.connections.pop(reference)) is not None:
+            stream.cancel()
         if (connection := reference()) is not None:
             node.retire(connection)
             if grace:

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from google.protobuf.message import DecodeError
 
@@ -13,6 +13,7 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
+from labrpc.grpc.handshake import Violation
 from labrpc.grpc.large_fields import FRAMES, large_field
 from labrpc.limits import (
     BATCH_BYTES_MAX,
@@ -114,7 +115,7 @@ class PeerChannel:
     def check_peer(self) -> None:
         """Close the stream if its peer has turned out to be the wrong node. `_run` reconnects."""
         stream = self._stream
-        if stream is not None and self._opener.reject_if_wrong_peer(stream):
+        if stream is not None and self._opener.reject_if_wrong_peer(stream.peer):
             self._stream = None
             stream.cancel()
 
@@ -138,7 +139,7 @@ class PeerChannel:
                 backoff_ms = RECONNECT_INITIAL_MILLISECONDS
                 self.connected = self._may_queue = True
                 await self._run_stream(stream)
-            except (StreamLost, DecodeError) as lost:
+            except (StreamLost, DecodeError, Violation) as lost:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
             except asyncio.CancelledError:
@@ -173,9 +174,9 @@ class PeerChannel:
 
     async def _run_stream(self, stream: Stream) -> None:
         self._stream = stream
-        # The peer sends nothing after its handshake, so this read returns only when the stream
+        # The peer sends nothing after its handshake, so this task ends only when the stream
         # closes. It detects a disconnect even when there is no frame to send.
-        ended = asyncio.create_task(stream.read())
+        ended = asyncio.create_task(stream.for_each(_reject_message))
         ended.add_done_callback(lambda _: self._wakeup.set())
         try:
             await run_then_cancel(ended, self._send_until(ended, stream))
@@ -184,7 +185,7 @@ class PeerChannel:
             if self._on_lost is not None:
                 self._on_lost(stream.peer.name)
 
-    async def _send_until(self, ended: "asyncio.Task[bytes]", stream: Stream) -> None:
+    async def _send_until(self, ended: "asyncio.Task[NoReturn]", stream: Stream) -> None:
         try:
             while not ended.done():
                 await self._wakeup.wait()
@@ -228,6 +229,10 @@ class PeerChannel:
             if not waiter.done():
                 waiter.set_result(None)
         self._drain_waiters.clear()
+
+
+def _reject_message(_: bytes) -> None:
+    raise Violation("received a message on a one-way stream")
 
 
 def encode_frames(frames: list[bytes]) -> tuple[bytes, bytes]:

@@ -127,7 +127,9 @@ class CallStream:
     def check_peer(self) -> None:
         """Close the stream if its peer has turned out to be the wrong node."""
         stream, task = self._stream, self._task
-        if stream is not None and task is not None and self._opener.reject_if_wrong_peer(stream):
+        if stream is None or task is None:
+            return
+        if self._opener.reject_if_wrong_peer(stream.peer):
             self._stream = None
             self._cancel_reason = f"another node answered at {self._address}"
             task.cancel()

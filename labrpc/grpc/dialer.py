@@ -1,7 +1,8 @@
 """The client side of a stream: the handshake, and the choice of connection.
 
-The handshake (an exchange of `Hello` messages) goes over gRPC. Later messages use a direct
-connection if one can be established, and gRPC otherwise.
+The handshake (an exchange of `Hello` messages) goes over gRPC, and so do the messages until a
+direct connection is established (`message_stream.py`). Only servers of version 0.5.0 and earlier
+make a stream wait for that.
 """
 
 import asyncio
@@ -9,7 +10,8 @@ import logging
 import math
 import ssl
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 
 from labrpc.address_book import AddressBook, Peer, is_host_name
@@ -18,14 +20,13 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.diagnosis import short_reason
 from labrpc.grpc.direct import DirectConnection, MessageCallback, NoDirectWay, connect
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
+from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
 from labrpc.grpc.status import call_errors
 from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS
 from labrpc.transport import Address
 
 if TYPE_CHECKING:
     import grpc.aio
-
-    from labrpc.grpc.blocking import BlockingConnection
 
 ByteStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 """A stream of raw bytes. Messages are decoded here, because gRPC would hide a malformed one."""
@@ -37,7 +38,7 @@ The peer's machine may have dropped the connection during a network outage. With
 only the next keepalive would reveal that.
 """
 CONNECT_SECONDS: Final = 0.3
-"""Timeout for the peer's kernel to accept a direct connection.
+"""Timeout for the peer's kernel to accept a direct connection for which a stream waits.
 
 The peer has just responded over gRPC, so a longer delay means that something in between blocks the
 connection.
@@ -47,6 +48,8 @@ KEY_ACCEPT_SECONDS: Final = 1.0
 
 It is longer because the process may have just started and be busy.
 """
+UPGRADE_SECONDS: Final = HANDSHAKE_SECONDS / 2
+"""Replaces each of these two timeouts if the stream is in use meanwhile."""
 FALLBACK_SECONDS: Final = 60.0
 """How long to fall back to gRPC after a direct connection fails, before trying again.
 
@@ -104,94 +107,74 @@ class StreamKind(NamedTuple):
 
 
 class Stream:
-    """One stream to a peer. Messages can be read and written after `handshake`."""
+    """One stream to a peer. Messages can be read and written after `exchange_hellos`."""
 
     def __init__(self, call: ByteStream, address: Address) -> None:
         self._call, self._address = call, address
+        self._messages: MessageStream = messages_of(call)
         self._direct: DirectConnection | None = None
+        self._upgrading: asyncio.Task[None] | None = None
         self.peer = Peer("", "")
         """The process that completed the handshake."""
 
-    async def handshake(
-        self,
-        kind: StreamKind,
-        identity: Identity,
-        book: AddressBook,
-        direct: "DirectConnector | None",
-    ) -> None:
-        """Perform the handshake, and switch to a direct connection if both sides support it.
-
-        Raises:
-            WrongPeer: The process that responded is not the intended one.
-            StreamLost: Nothing responded, or the peer rejected the stream.
-            NoDirectWay: The offered direct connection failed. The stream is then unusable, because
-                the peer expects its messages on that connection.
-        """
-        peer_hello = await self.exchange_hellos(kind, identity, book, direct=direct is not None)
-        if direct is not None and peer_hello.direct_port:
-            self._direct = await direct.connect(peer_hello.direct_port, peer_hello.direct_key)
-            self._call.add_done_callback(self._on_call_done)
-
-    async def exchange_hellos(
-        self, kind: StreamKind, identity: Identity, book: AddressBook, *, direct: bool
-    ) -> wire.Hello:
-        """Authenticate, check the peer's identity and return its `Hello`.
-
-        Raises:
-            WrongPeer, StreamLost: See `handshake`.
-        """
-        hello = identity.hello(self._address)
-        try:
-            hello.credential = identity.credential(self._address)
-        except Refused as refused:
-            raise StreamLost(refused) from None
-        hello.direct = direct
-        await self.write(kind.wrap(hello))
+    async def exchange_hellos(self, hello: bytes) -> bytes:
+        """Send the stream's first message and return the peer's, or raise `StreamLost`."""
+        await self.write(hello)
+        reply: object = None
         try:
             async with asyncio.timeout(HELLO_SECONDS):
-                raw = await self.read()
+                reply = await self._call.read()
         except TimeoutError:
             error = Unreachable(
                 f"{self._address} accepted the connection but did not complete the handshake"
             )
             raise StreamLost(error) from None
-        peer_hello = kind.unwrap(raw)
-        # The peer has checked this side, but its version may check less, so check it here too.
-        if reason := identity.mismatch(peer_hello):
-            raise WrongPeer(Refused("FAILED_PRECONDITION", reason))
-        self.peer = Peer(peer_hello.sender, peer_hello.address)
-        if reason := book.mismatch(self._address, self.peer):
-            raise WrongPeer(Unreachable(reason))
-        return peer_hello
+        except call_errors() as failure:
+            log.debug("%s: the stream ended with %s", self._address, failure.code())
+        if not isinstance(reply, bytes):  # EOF, or the error above
+            raise await self._close_reason()
+        return reply
+
+    def use_direct(self, connection: DirectConnection) -> None:
+        """Send and receive all messages on a direct connection. None may have been sent yet."""
+        self._messages = connection
+        self._own(connection)
+
+    def upgrade_when(self, connect: "Callable[[], Awaitable[DirectConnection | None]]") -> None:
+        """Run `connect` in the background, and move to the connection if it returns one."""
+        loop = asyncio.get_running_loop()
+        established: asyncio.Future[DirectConnection] = loop.create_future()
+        self._messages = messages = UpgradableStream(self._messages, established)
+
+        async def upgrade() -> None:
+            if (connection := await connect()) is None:
+                return
+            self._own(connection)
+            established.set_result(connection)
+            try:
+                await messages.upgrade()
+            except asyncio.InvalidStateError:  # the stream has closed, and its reader reports why
+                connection.abort()
+            except call_errors():
+                connection.abort()
+
+        self._upgrading = loop.create_task(upgrade())
+
+    def _own(self, connection: DirectConnection) -> None:
+        self._direct = connection
+        self._call.add_done_callback(self._on_call_done)
 
     def on_close(self, callback: Callable[[], None]) -> None:
         """Call `callback` when the gRPC stream has closed."""
         self._call.add_done_callback(lambda _: callback())
 
-    async def read(self) -> bytes:
-        """Return the next message, or raise `StreamLost` when the stream has closed."""
-        if self._direct is not None:
-            message = await self._direct.read()
-            if message is None:
-                raise await self._direct_close_reason()
-            return message
-        data: object = None
-        try:
-            data = await self._call.read()
-        except call_errors() as error:
-            log.debug("%s: the stream ended with %s", self._address, error.code())
-        if not isinstance(data, bytes):  # EOF, or the error above
-            raise await self._close_reason()
-        return data
-
     async def for_each(self, callback: MessageCallback) -> NoReturn:
         """Pass each message to `callback`, and raise `StreamLost` when the stream closes."""
-        if self._direct is not None:
-            await self._direct.for_each(callback)
-            raise await self._direct_close_reason()
-        while True:
-            if (pending := callback(await self.read())) is not None:
-                await pending
+        try:
+            await self._messages.for_each(callback)
+        except call_errors() as error:
+            log.debug("%s: the stream ended with %s", self._address, error.code())
+        raise await self._close_reason()
 
     @property
     def is_closed(self) -> bool:
@@ -200,8 +183,8 @@ class Stream:
 
     @property
     def is_writable(self) -> bool:
-        """Whether a message can be sent without waiting, which is never the case over gRPC."""
-        return self._direct is not None and self._direct.is_writable
+        """Whether a message can be sent without waiting."""
+        return self._messages.is_writable
 
     def send(self, message: bytes, head: bytes = b"") -> None:
         """Send a message immediately. Call this only while `is_writable` is true.
@@ -209,24 +192,18 @@ class Stream:
         Args:
             head: See `DirectConnection.send`.
         """
-        assert self._direct is not None
-        self._direct.send(message, head)
+        self._messages.send(message, head)
 
     async def write(self, message: bytes, head: bytes = b"") -> None:
         """Send a message and wait until the connection accepts it, or raise `StreamLost`."""
         try:
-            if self._direct is not None:
-                await self._direct.write(message, head)
-            else:
-                await self._call.write(head + message)
+            await self._messages.write(message, head)
             return
-        except ConnectionResetError:
-            close_reason = self._direct_close_reason
-        except asyncio.InvalidStateError:
-            close_reason = self._close_reason
+        except (ConnectionResetError, asyncio.InvalidStateError):
+            pass
         except call_errors():
-            close_reason = self._close_reason
-        raise await close_reason()
+            pass
+        raise await self._close_reason()
 
     def half_close(self) -> None:
         """Half-close a stream that uses gRPC, which makes the peer close it."""
@@ -236,6 +213,8 @@ class Stream:
     def cancel(self) -> None:
         """Close the stream immediately."""
         self._call.cancel()
+        if self._upgrading is not None:
+            self._upgrading.cancel()
         if self._direct is not None:
             self._direct.abort()
 
@@ -247,17 +226,16 @@ class Stream:
         assert self._direct is not None
         asyncio.get_running_loop().call_later(CLOSE_GRACE_SECONDS, self._direct.abort)
 
-    async def _direct_close_reason(self) -> StreamLost:
-        """Return why the direct connection closed. A live peer reports that on the gRPC stream."""
+    async def _close_reason(self) -> StreamLost:
+        """Return why the stream closed.
+
+        A live peer reports that on the gRPC stream, even if the direct connection closed first.
+        """
         try:
-            async with asyncio.timeout(CLOSE_GRACE_SECONDS):
-                return await self._close_reason()
+            async with asyncio.timeout(None if self._direct is None else CLOSE_GRACE_SECONDS):
+                code, details = (await self._call.code()).name, await self._call.details()
         except TimeoutError:
             return StreamLost(Unreachable(f"the connection to {self._address} was lost"))
-
-    async def _close_reason(self) -> StreamLost:
-        """Wait until the gRPC stream has closed, and return the reason."""
-        code, details = (await self._call.code()).name, await self._call.details()
         if code == "FAILED_PRECONDITION":  # only a handshake is rejected with this code
             return WrongPeer(Refused(code, details))
         if code in _REFUSALS:
@@ -278,23 +256,16 @@ class DirectConnector:
 
     def __init__(self, address: Address, tls: Callable[[], ssl.SSLContext] | None) -> None:
         host, _, _ = address.rpartition(":")
-        self._address, self._tls = address, tls
-        self._host = host.removeprefix("[").removesuffix("]")
+        self._tls = tls
+        self.host = host.removeprefix("[").removesuffix("]")
 
-    async def connect(self, port: int, key: bytes) -> DirectConnection:
+    async def connect(self, offer: wire.Hello, timeouts: tuple[float, float]) -> DirectConnection:
         """Connect to the port that the peer has offered, or raise `NoDirectWay`."""
-        timeouts = CONNECT_SECONDS, KEY_ACCEPT_SECONDS
-        return await connect(self._host, port, key, self._context(), timeouts)
+        port, key = offer.direct_port, offer.direct_key
+        return await connect(self.host, port, key, self.context(), timeouts)
 
-    async def connect_blocking(self, port: int, key: bytes) -> "BlockingConnection":
-        """Like `connect`, but return a connection that threads use without the event loop."""
-        from labrpc.grpc import blocking  # only blocking clients need it
-
-        return await blocking.connect(
-            self._address, self._host, port, key, self._context(), HANDSHAKE_SECONDS
-        )
-
-    def _context(self) -> ssl.SSLContext | None:
+    def context(self) -> ssl.SSLContext | None:
+        """Return the TLS context for a new connection, or raise `NoDirectWay`."""
         try:
             return self._tls() if self._tls is not None else None
         except Exception as error:
@@ -325,8 +296,8 @@ class StreamOpener:
         book: AddressBook,
     ) -> None:
         self.address = address
-        self._kind, self._identity = kind, identity
-        self._connection, self._direct = connection, direct
+        self.kind, self._identity = kind, identity
+        self._connection, self.direct = connection, direct
         self._disconnect = disconnect
         self._book = book
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
@@ -339,6 +310,11 @@ class StreamOpener:
         self._logged = ""  # the last mismatch that was logged, until a stream opens
         self._fallback_until = -math.inf  # event loop time
         self._fallback_seconds = FALLBACK_SECONDS
+
+    @property
+    def is_falling_back(self) -> bool:
+        """Whether a direct connection has failed too recently to wait for another one."""
+        return asyncio.get_running_loop().time() < self._fallback_until
 
     @property
     def should_retry_direct(self) -> bool:
@@ -373,36 +349,70 @@ class StreamOpener:
         self._logged, self._redial_seconds = "", REDIAL_SECONDS
         return stream
 
-    async def open_blocking(self) -> tuple[Stream, "BlockingConnection"]:
-        """Open an additional stream, whose messages use a connection for blocking calls.
+    def hello(
+        self, *, direct: bool = False, upgrade: bool = False, additional: bool = False
+    ) -> bytes:
+        """Return the first message of a stream, or raise `StreamLost`. See `wire.proto`."""
+        hello = self._identity.hello(self.address)
+        try:
+            hello.credential = self._identity.credential(self.address)
+        except Refused as refused:
+            raise StreamLost(refused) from None
+        hello.direct, hello.upgrade, hello.additional = direct, upgrade, additional
+        return self.kind.wrap(hello)
 
-        A failure never closes the gRPC connection. The stream that is already open on it must
-        survive, especially when the node rejects this one because it has too many clients.
+    def check_hello(self, message: bytes) -> tuple[wire.Hello, Peer]:
+        """Return the `Hello` in a peer's first message, and the process that sent it.
+
+        Raises:
+            WrongPeer: The process is not the intended one.
+            google.protobuf.message.DecodeError: The message is malformed.
+        """
+        hello = self.kind.unwrap(message)
+        # The peer has checked this side, but its version may check less, so check it here too.
+        if reason := self._identity.mismatch(hello):
+            raise WrongPeer(Refused("FAILED_PRECONDITION", reason))
+        peer = Peer(hello.sender, hello.address)
+        if reason := self._book.mismatch(self.address, peer):
+            raise WrongPeer(Unreachable(reason))
+        return hello, peer
+
+    async def handshake(self, hello: bytes, wait_for_ready: bool) -> tuple[Stream, wire.Hello]:
+        """Open a stream with this first message, and return it with the peer's `Hello`.
 
         Raises:
             StreamLost, google.protobuf.message.DecodeError: See `open`.
-            NoDirectWay: The peer offers no direct connection, or it could not be established.
         """
-        if self._direct is None:
-            raise NoDirectWay("direct connections are not used with this address")
-        stream = self._new_stream(wait_for_ready=False)
+        connection = self._connection()
+        self._last_connection = weakref.ref(connection)
+        call: ByteStream = connection.stream_stream(self.kind.method)(wait_for_ready=wait_for_ready)
+        stream = Stream(call, self.address)
         try:
-            offer = await stream.exchange_hellos(
-                self._kind, self._identity, self._book, direct=True
-            )
-            if not offer.direct_port:
-                raise NoDirectWay("the peer offers no direct connection")
-            return stream, await self._direct.connect_blocking(offer.direct_port, offer.direct_key)
+            peer_hello, stream.peer = self.check_hello(await stream.exchange_hellos(hello))
         except BaseException:
             stream.cancel()
             raise
+        return stream, peer_hello
 
-    def reject_if_wrong_peer(self, stream: Stream) -> bool:
+    def cancel_direct_retry(self) -> None:
+        """Record that no retry is due until another direct connection has failed."""
+        self._fallback_until = -math.inf
+
+    def on_direct_connected(self) -> None:
+        self._fallback_until, self._fallback_seconds = -math.inf, FALLBACK_SECONDS
+
+    def on_direct_failed(self, why: str) -> None:
+        """Start the backoff after which a direct connection is tried again."""
+        self._fallback_until = asyncio.get_running_loop().time() + self._fallback_seconds
+        self._fallback_seconds = min(2 * self._fallback_seconds, FALLBACK_SECONDS_MAX)
+        log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
+
+    def reject_if_wrong_peer(self, peer: Peer) -> bool:
         """Check an open stream's peer against the book again, and disconnect on a mismatch.
 
         If this returns True, the caller must close the stream.
         """
-        reason = self._book.mismatch(self.address, stream.peer)
+        reason = self._book.mismatch(self.address, peer)
         if reason:
             self._after_failure(WrongPeer(Unreachable(reason)))
         return bool(reason)
@@ -454,34 +464,41 @@ class StreamOpener:
         )
 
     async def _open_with_fallback(self, wait_for_ready: bool) -> Stream:
-        loop = asyncio.get_running_loop()
-        if self._direct is None or loop.time() < self._fallback_until:
-            return await self._open_stream(None, wait_for_ready)
+        direct, may_wait = self.direct, not self.is_falling_back
+        if direct is None:
+            return (await self.handshake(self.hello(), wait_for_ready))[0]
+        hello = self.hello(direct=may_wait, upgrade=True)
+        stream, offer = await self.handshake(hello, wait_for_ready)
+        if may_wait or offer.upgrade:
+            self.cancel_direct_retry()
+        if not offer.direct_port:
+            return stream
+        if offer.upgrade:
+            stream.upgrade_when(partial(self._connect_in_background, direct, offer))
+            return stream
         try:
-            stream = await self._open_stream(self._direct, wait_for_ready)
-            self._fallback_until, self._fallback_seconds = -math.inf, FALLBACK_SECONDS
+            stream.use_direct(await direct.connect(offer, (CONNECT_SECONDS, KEY_ACCEPT_SECONDS)))
+            self.on_direct_connected()
             return stream
         except NoDirectWay as error:
+            stream.cancel()  # the peer expects its messages on the direct connection
             why = str(error)
-        # The failure may mean that the peer has exited, and its successor may accept direct
-        # connections. Do not wait for the successor here, or it would be stuck with gRPC.
-        stream = await self._open_stream(None, wait_for_ready=False)
-        self._fallback_until = loop.time() + self._fallback_seconds
-        self._fallback_seconds = min(2 * self._fallback_seconds, FALLBACK_SECONDS_MAX)
-        log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
-        return stream
-
-    def _new_stream(self, wait_for_ready: bool) -> Stream:
-        method, connection = self._kind.method, self._connection()
-        self._last_connection = weakref.ref(connection)
-        call: ByteStream = connection.stream_stream(method)(wait_for_ready=wait_for_ready)
-        return Stream(call, self.address)
-
-    async def _open_stream(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
-        stream = self._new_stream(wait_for_ready)
-        try:
-            await stream.handshake(self._kind, self._identity, self._book, direct)
         except BaseException:
             stream.cancel()
             raise
+        # The failure may mean that the peer has exited, and its successor may accept direct
+        # connections. Do not wait for the successor here, or it would be stuck with gRPC.
+        stream, _ = await self.handshake(self.hello(), wait_for_ready=False)
+        self.on_direct_failed(why)
         return stream
+
+    async def _connect_in_background(
+        self, direct: DirectConnector, offer: wire.Hello
+    ) -> DirectConnection | None:
+        try:
+            connection = await direct.connect(offer, (UPGRADE_SECONDS, UPGRADE_SECONDS))
+        except NoDirectWay as error:
+            self.on_direct_failed(str(error))
+            return None
+        self.on_direct_connected()
+        return connection

@@ -2,8 +2,7 @@
 
 The gRPC library is slow to load, and its threads do not work after a fork or under gevent or
 eventlet. `tls.dial` decides when this module is used instead. It implements what a client needs of
-HTTP/2 (RFC 9113) and HPACK (RFC 7541), with the dynamic header table turned off. It usually carries
-little traffic, because a stream moves to a direct connection (`direct.py`) after the handshake.
+HTTP/2; `http2_frames.py` has the wire format.
 """
 
 import asyncio
@@ -17,7 +16,10 @@ from struct import error as StructError
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
-from labrpc.grpc import huffman, resolver
+from labrpc.grpc import http2_frames as frames
+from labrpc.grpc import resolver
+from labrpc.grpc.direct import MessageCallback
+from labrpc.grpc.http2_frames import HEAD, NUMBER, SETTING, WINDOW_BYTES, Broken
 from labrpc.grpc.status import CallError, StatusCode
 from labrpc.limits import (
     KEEPALIVE_SECONDS,
@@ -26,9 +28,6 @@ from labrpc.limits import (
     RECONNECT_CONNECT_MILLISECONDS,
 )
 
-PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""The flow-control receive window, for the connection and for each stream."""
 WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
 """How long after the start of a connection attempt new streams wait for it.
 
@@ -39,32 +38,19 @@ CONNECT_SECONDS: Final = KEEPALIVE_TIMEOUT_SECONDS
 
 It outlasts the streams, so that a slow link or a busy event loop still gets a connection.
 """
-_INITIAL_WINDOW_BYTES: Final = 65535
-_INITIAL_FRAME_BYTES: Final = 16384  # the largest frame to send until the server allows more
-_FRAME_BYTES_MAX: Final = 256 * 1024  # the largest frame to accept
-_HEAD: Final = Struct(">HBBBI")  # frame header: 3-byte length, type, flags, stream ID
-_SETTING: Final = Struct(">HI")
-_NUMBER: Final = Struct(">I")
 _PREFIX: Final = Struct(">BI")  # message prefix: compressed flag and length
-
-_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
-_END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
-_TABLE_BYTES, _PUSH, _STREAM_WINDOW, _FRAME_BYTES = 1, 2, 4, 5
 _CANCEL: Final = 8
 _CLOSED: Final = "the transport is closed"
 _TIMED_OUT: Final = "to remote host: Connection timed out"
 
 _CODES: Final = {str(code.value): code for code in StatusCode}
-_STATUS: Final = {8: "200", 9: "204", 10: "206", 11: "304", 12: "400", 13: "404", 14: "500"}
-"""The `:status` values in the HPACK static table (RFC 7541), by index."""
-
-
-class Broken(Exception):
-    """The peer violated the HTTP/2 protocol."""
 
 
 class Call:
-    """One stream, implementing the required subset of `grpc.aio.StreamStreamCall`."""
+    """One stream, implementing the required subset of `grpc.aio.StreamStreamCall`.
+
+    It is also a `MessageStream`.
+    """
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -75,7 +61,9 @@ class Call:
         self._readable = asyncio.Event()
         self._started: asyncio.Future[None] = loop.create_future()
         self._final_status: asyncio.Future[tuple[StatusCode, str]] = loop.create_future()
-        self.window = _INITIAL_WINDOW_BYTES
+        self._backlog: deque[memoryview] = deque()  # data that waits for flow control
+        self.window = frames.INITIAL_WINDOW_BYTES
+        self.unacknowledged = 0
 
     @property
     def has_started(self) -> bool:
@@ -94,12 +82,32 @@ class Call:
             await self._readable.wait()
         return self._messages.popleft()
 
-    async def write(self, message: bytes) -> None:
-        """Send a message with flow control. Raise `InvalidStateError` if the stream closes."""
-        await self._send(_PREFIX.pack(0, len(message)) + message)
+    async def for_each(self, callback: MessageCallback) -> None:
+        while (message := await self.read()) is not None:
+            if (pending := callback(message)) is not None:
+                await pending
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether `send` may be called."""
+        http = self._http
+        return http is not None and http.is_writable and not (self._backlog or self.is_closed)
+
+    def send(self, message: bytes, head: bytes = b"") -> None:
+        """Send a message. What flow control does not allow yet follows when the window opens."""
+        self._backlog.append(memoryview(_PREFIX.pack(0, len(head) + len(message)) + head + message))
+        self.flush()
+
+    async def write(self, message: bytes, head: bytes = b"") -> None:
+        """Like `send`, but wait for flow control. Raise `InvalidStateError` once closed."""
+        await self._wait_sent()
+        self.send(message, head)
+        await self._wait_sent()
 
     async def done_writing(self) -> None:
-        await self._send(b"", _END_STREAM)
+        await self._wait_sent()
+        assert self._http is not None
+        self._http.send(frames.DATA, frames.END_STREAM, self._stream_id, b"")
 
     async def code(self) -> StatusCode:
         return (await asyncio.shield(self._final_status))[0]
@@ -114,31 +122,34 @@ class Call:
         if self._final_status.done():
             return False
         if self._http is not None:
-            self._http.send(_RESET, 0, self._stream_id, _NUMBER.pack(_CANCEL))
+            self._http.send(frames.RESET, 0, self._stream_id, NUMBER.pack(_CANCEL))
         self.finish(StatusCode.CANCELLED, "canceled locally")
         return True
 
-    async def _send(self, data: bytes, flags: int = 0) -> None:
+    async def _wait_sent(self) -> None:
+        """Wait until the stream has started and the connection has accepted all its data."""
         if not self._started.done():
             await asyncio.wait(
                 (self._started, self._final_status), return_when=asyncio.FIRST_COMPLETED
             )
-        rest = memoryview(data)
         while not self._final_status.done():
             assert self._http is not None
-            chunk = rest[: self._http.sendable_bytes(self)]
-            if len(chunk) == len(rest):
-                self._http.send_data(self, chunk, flags)
+            if not self._backlog:
                 await self._http.drained()
                 return
-            if chunk:
-                self._http.send_data(self, chunk, 0)
-                rest = rest[len(chunk) :]
-            else:
-                await self._http.wait_for_window(self._final_status)
+            await self._http.wait_for_window(self._final_status)
         raise asyncio.InvalidStateError("the stream is closed")
 
     # Callbacks from the connection
+
+    def flush(self) -> None:
+        """Send as much of the backlog as flow control allows."""
+        http, backlog = self._http, self._backlog
+        while backlog and http is not None and (size := http.sendable_bytes(self)):
+            data = backlog.popleft()
+            http.send_data(self, data[:size])
+            if size < len(data):
+                backlog.appendleft(data[size:])
 
     def on_start(self, http: "_Http2", number: int) -> None:
         self._http, self._stream_id = http, number
@@ -176,8 +187,12 @@ class _Http2(asyncio.Protocol):
         self._headers: tuple[int, int, bytes] | None = None  # an incomplete header block
         self._calls: dict[int, Call] = {}
         self._last_stream_id = -1
-        self._window, self._initial_window = _INITIAL_WINDOW_BYTES, _INITIAL_WINDOW_BYTES
-        self._frame_bytes = _INITIAL_FRAME_BYTES
+        self._unacknowledged = 0  # received bytes that no window update has returned yet
+        self._window, self._initial_window = (
+            frames.INITIAL_WINDOW_BYTES,
+            frames.INITIAL_WINDOW_BYTES,
+        )
+        self._frame_bytes = frames.INITIAL_FRAME_BYTES
         self._window_updated: asyncio.Future[None] = loop.create_future()
         self._drained = asyncio.Event()
         self._drained.set()
@@ -190,20 +205,12 @@ class _Http2(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self._transport: asyncio.Transport = transport
-        settings = (
-            (_TABLE_BYTES, 0),
-            (_PUSH, 0),
-            (_STREAM_WINDOW, WINDOW_BYTES),
-            (_FRAME_BYTES, _FRAME_BYTES_MAX),
-        )
-        transport.write(PREFACE)
-        self.send(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*setting) for setting in settings))
-        self.send(_WINDOW, 0, 0, _NUMBER.pack(WINDOW_BYTES - _INITIAL_WINDOW_BYTES))
+        transport.write(frames.CLIENT_START)
         self._ping_timer = self._loop.call_later(KEEPALIVE_SECONDS, self._send_ping)
 
     def _send_ping(self) -> None:
         """Send a keepalive ping, and abort the connection if it is not acknowledged in time."""
-        self.send(_PING, 0, 0, bytes(8))
+        self.send(frames.PING, 0, 0, bytes(8))
         self._ping_timer = self._loop.call_later(
             KEEPALIVE_TIMEOUT_SECONDS, self.abort, "keepalive ping timed out"
         )
@@ -229,6 +236,10 @@ class _Http2(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._drained.set()
 
+    @property
+    def is_writable(self) -> bool:
+        return self._drained.is_set() and not self._transport.is_closing()
+
     async def drained(self) -> None:
         await self._drained.wait()
 
@@ -236,7 +247,7 @@ class _Http2(asyncio.Protocol):
         self._last_stream_id += 2
         call.window = self._initial_window
         self._calls[self._last_stream_id] = call
-        self.send(_HEADERS, _END_HEADERS, self._last_stream_id, headers)
+        self.send(frames.HEADERS, frames.END_HEADERS, self._last_stream_id, headers)
         call.on_start(self, self._last_stream_id)
 
     def remove_stream(self, number: int) -> None:
@@ -248,65 +259,63 @@ class _Http2(asyncio.Protocol):
     async def wait_for_window(self, closed: "asyncio.Future[Any]") -> None:
         await asyncio.wait((self._window_updated, closed), return_when=asyncio.FIRST_COMPLETED)
 
-    def send_data(self, call: Call, data: memoryview, flags: int) -> None:
+    def send_data(self, call: Call, data: memoryview) -> None:
         self._window -= len(data)
         call.window -= len(data)
-        self.send(_DATA, flags, call._stream_id, data)
+        self.send(frames.DATA, 0, call._stream_id, data)
 
     def send(self, kind: int, flags: int, stream: int, payload: bytes | memoryview) -> None:
         if not self._transport.is_closing():
-            length = len(payload)
-            head = _HEAD.pack(length >> 8, length & 0xFF, kind, flags, stream)
-            self._transport.write(head + payload)
+            self._transport.write(frames.encode_frame(kind, flags, stream, payload))
 
     def data_received(self, data: bytes) -> None:
         received = self._received
         received += data
         try:
-            while len(received) >= _HEAD.size:
-                high, low, kind, flags, stream = _HEAD.unpack_from(received)
-                end = _HEAD.size + (high << 8 | low)
-                if end > _HEAD.size + _FRAME_BYTES_MAX or not (
-                    self.ready.done() or kind == _SETTINGS
+            while len(received) >= HEAD.size:
+                high, low, kind, flags, stream = HEAD.unpack_from(received)
+                end = HEAD.size + (high << 8 | low)
+                if end > HEAD.size + frames.FRAME_BYTES_MAX or not (
+                    self.ready.done() or kind == frames.SETTINGS
                 ):
                     # Use the gRPC library's wording, which `diagnosis.py` matches.
                     raise Broken("Expected SETTINGS frame")
                 if len(received) < end:
                     break
-                frame = bytes(received[_HEAD.size : end])
+                frame = bytes(received[HEAD.size : end])
                 del received[:end]
                 self._on_frame(kind, flags, stream & 0x7FFFFFFF, frame)
         except (Broken, IndexError, StructError, ValueError) as broken:
             self.abort(str(broken))
 
     def _on_frame(self, kind: int, flags: int, stream: int, frame: bytes) -> None:
-        if kind == _DATA:
+        if kind == frames.DATA:
             self._on_data(flags, stream, frame)
-        elif kind == _HEADERS:
-            start = 5 if flags & _PRIORITY else 0
-            self._on_headers(flags, stream, _strip_padding(flags, frame)[start:])
-        elif kind == _CONTINUATION and self._headers is not None:
+        elif kind == frames.HEADERS:
+            start = 5 if flags & frames.PRIORITY else 0
+            self._on_headers(flags, stream, frames.strip_padding(flags, frame)[start:])
+        elif kind == frames.CONTINUATION and self._headers is not None:
             first_flags, stream, before = self._headers
             self._on_headers(first_flags | flags, stream, before + frame)
-        elif kind == _RESET:
+        elif kind == frames.RESET:
             self._finish_stream(stream, StatusCode.UNAVAILABLE, "the stream was reset")
-        elif kind == _SETTINGS and not flags & _ACK:
+        elif kind == frames.SETTINGS and not flags & frames.ACK:
             self._on_settings(frame)
-        elif kind == _PING and flags & _ACK:
+        elif kind == frames.PING and flags & frames.ACK:
             if self._ping_timer is not None:
                 self._ping_timer.cancel()
             self._ping_timer = self._loop.call_later(KEEPALIVE_SECONDS, self._send_ping)
-        elif kind == _PING:
-            self.send(_PING, _ACK, 0, frame)
-        elif kind == _GO_AWAY:
+        elif kind == frames.PING:
+            self.send(frames.PING, frames.ACK, 0, frame)
+        elif kind == frames.GO_AWAY:
             self.is_closed = True
-            (last,) = _NUMBER.unpack_from(frame)
+            (last,) = NUMBER.unpack_from(frame)
             for number in [number for number in self._calls if number > last]:
                 self._finish_stream(
                     number, StatusCode.UNAVAILABLE, "the server accepts no more streams (GOAWAY)"
                 )
-        elif kind == _WINDOW:
-            (increment,) = _NUMBER.unpack(frame)
+        elif kind == frames.WINDOW_UPDATE:
+            (increment,) = NUMBER.unpack(frame)
             if not stream:
                 self._window += increment
             elif stream in self._calls:
@@ -314,41 +323,52 @@ class _Http2(asyncio.Protocol):
             self._notify_window()
 
     def _on_data(self, flags: int, stream: int, frame: bytes) -> None:
-        if frame:  # all data was requested, so replenish the window immediately
-            for number in (0, stream) if stream in self._calls else (0,):
-                self.send(_WINDOW, 0, number, _NUMBER.pack(len(frame)))
+        self._unacknowledged = self._replenish(0, self._unacknowledged + len(frame))
         if (call := self._calls.get(stream)) is not None:
-            call.on_data(_strip_padding(flags, frame))
-        if flags & _END_STREAM:
+            call.unacknowledged = self._replenish(stream, call.unacknowledged + len(frame))
+            call.on_data(frames.strip_padding(flags, frame))
+        if flags & frames.END_STREAM:
             self._finish_stream(stream, StatusCode.UNKNOWN, "the stream ended without a status")
 
+    def _replenish(self, stream: int, received: int) -> int:
+        """Return `received` bytes to a window once that is worth a frame, and return the rest.
+
+        All data was requested, so this does not wait for a reader.
+        """
+        if received < WINDOW_BYTES // 4:
+            return received
+        self.send(frames.WINDOW_UPDATE, 0, stream, NUMBER.pack(received))
+        return 0
+
     def _on_headers(self, flags: int, stream: int, block: bytes) -> None:
-        if not flags & _END_HEADERS:
+        if not flags & frames.END_HEADERS:
             self._headers = flags, stream, block
             return
         self._headers = None
-        headers = _decode_headers(block)
+        headers = frames.decode_headers(block)
         if headers.get(":status", "200") != "200":
             why = f"HTTP status {headers[':status']}"
             self._finish_stream(stream, StatusCode.UNAVAILABLE, why)
-        if flags & _END_STREAM:
+        if flags & frames.END_STREAM:
             code = _CODES.get(headers.get("grpc-status", ""), StatusCode.UNKNOWN)
             self._finish_stream(stream, code, unquote(headers.get("grpc-message", "")))
 
     def _on_settings(self, frame: bytes) -> None:
-        for key, value in _SETTING.iter_unpack(frame):
-            if key == _STREAM_WINDOW:
+        for key, value in SETTING.iter_unpack(frame):
+            if key == frames.STREAM_WINDOW:
                 for call in self._calls.values():
                     call.window += value - self._initial_window
                 self._initial_window = value
-            elif key == _FRAME_BYTES:
+            elif key == frames.FRAME_BYTES:
                 self._frame_bytes = value
-        self.send(_SETTINGS, _ACK, 0, b"")
+        self.send(frames.SETTINGS, frames.ACK, 0, b"")
         if not self.ready.done():
             self.ready.set_result(None)
         self._notify_window()
 
     def _notify_window(self) -> None:
+        for call in self._calls.values():
+            call.flush()
         waiter, self._window_updated = self._window_updated, self._loop.create_future()
         waiter.set_result(None)
 
@@ -449,7 +469,8 @@ class Channel:
                 call.finish(StatusCode.UNAVAILABLE, why)
                 return
         if not call.is_closed:  # otherwise the caller has canceled it
-            self._http.start_stream(call, self._request_headers(method))
+            headers = frames.request_headers(self._address, method, is_tls=self._tls is not None)
+            self._http.start_stream(call, headers)
 
     async def _dial(self) -> str:
         """Make one connection attempt, and return the error text to report if it failed."""
@@ -479,22 +500,6 @@ class Channel:
             return _describe_error(error)
         return "the connection was lost"
 
-    def _request_headers(self, method: str) -> bytes:
-        """Encode the headers of a call.
-
-        The method and scheme are indexes into the HPACK static table, and the others are literals.
-        """
-        fields = {
-            ":path": method,
-            ":authority": self._address,
-            "te": "trailers",
-            "content-type": "application/grpc",
-        }
-        block = b"\x83\x87" if self._tls is not None else b"\x83\x86"  # POST, and https or http
-        return block + b"".join(
-            b"\0" + _encode_literal(name) + _encode_literal(value) for name, value in fields.items()
-        )
-
 
 def _describe_error(error: Exception) -> str:
     """Describe a failed connection attempt in the library's words, which `diagnosis.py` parses."""
@@ -503,70 +508,3 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return f"to remote host: {os.strerror(error.errno)}"
     return str(error) or type(error).__name__
-
-
-def _strip_padding(flags: int, frame: bytes) -> bytes:
-    """Return a frame's payload without padding. Raise `Broken` or `IndexError` if it is invalid."""
-    if not flags & _PADDED:
-        return frame
-    if frame[0] >= len(frame):
-        raise Broken("the padding is longer than the frame")
-    return frame[1 : len(frame) - frame[0]]
-
-
-def _encode_literal(text: str) -> bytes:
-    """Encode an HPACK string literal (RFC 7541, section 5.2)."""
-    encoded = text.encode()
-    length = len(encoded)
-    if length < 127:
-        return bytes((length,)) + encoded
-    head, length = bytearray((127,)), length - 127
-    while length >= 128:
-        head.append(length % 128 + 128)
-        length //= 128
-    return bytes((*head, length)) + encoded
-
-
-def _decode_headers(block: bytes) -> dict[str, str]:
-    """Decode response headers. Raise `IndexError` or `ValueError` if they are malformed.
-
-    Headers whose names come from the HPACK static table are ignored, except for `:status`.
-    """
-    at = 0
-
-    def number(bits: int) -> int:
-        nonlocal at
-        prefix_max = (1 << bits) - 1
-        value, shift = block[at] & prefix_max, 0
-        at += 1
-        if value == prefix_max:
-            while True:
-                value += (block[at] & 127) << shift
-                at, shift = at + 1, shift + 7
-                if block[at - 1] < 128:
-                    break
-        return value
-
-    def text() -> str:
-        nonlocal at
-        is_huffman = block[at] & 128
-        length = number(7)
-        at += length
-        if at > len(block):
-            raise IndexError("truncated header block")
-        raw = block[at - length : at]
-        return (huffman.decode(raw) if is_huffman else raw).decode("latin-1")
-
-    found = {}
-    while at < len(block):
-        first = block[at]
-        if first & 128:
-            if (index := number(7)) in _STATUS:
-                found[":status"] = _STATUS[index]
-        elif first & 0xE0 == 0x20:
-            number(5)  # a size update for the dynamic table, which is disabled
-        else:
-            index = number(6 if first & 64 else 4)
-            name = text() if not index else ":status" if index in _STATUS else ""
-            found[name] = text()
-    return found

@@ -4,16 +4,19 @@ import asyncio
 import inspect
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
 import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
+from labrpc.grpc.direct import MessageCallback
 from labrpc.grpc.in_flight import internal_error
 
 Metadata = Sequence[tuple[str, str | bytes]]
+_Stopped = asyncio.Future[Awaitable[object] | None]
+"""Resolves when delivery stops, with an awaitable to wait for or with None at end of stream."""
 
 _NO_DEADLINE_SECONDS: Final = 1e12
 """gRPC reports a call without a deadline as one whose deadline is even further away."""
@@ -28,14 +31,18 @@ class ServerCall:
     As in `grpc.aio`, a streaming handler is cancelled when its client disconnects. A unary handler
     runs to its end instead, which saves one event per call.
 
+    A call whose messages are raw bytes is also a `MessageStream`, which needs no task switch to
+    receive or send a message.
+
     Args:
         event: The event that announced the call.
         on_release: Called once the handler has ended and gRPC has completed every operation.
     """
 
     __slots__ = (
-        "_auth_context", "_call", "_deadline", "_handler", "_headers_sent", "_is_unary",
-        "_metadata", "_on_release", "_peer", "_pending", "_status_sent", "_task",
+        "_auth_context", "_call", "_deadline", "_handler", "_has_failed", "_headers_sent",
+        "_is_sending", "_is_unary", "_metadata", "_on_release", "_peer", "_pending", "_sent",
+        "_status_sent", "_task",
     )  # fmt: skip
 
     def __init__(self, event: Any, on_release: Callable[["ServerCall"], None]) -> None:
@@ -46,6 +53,8 @@ class ServerCall:
         self._handler: Any = None
         self._task: asyncio.Task[None] | None = None
         self._pending = 0  # the batches of operations that gRPC has not completed
+        self._sent: asyncio.Event | None = None  # wakes the writers that wait for a send
+        self._is_sending = self._has_failed = False
         self._is_unary = True
         self._headers_sent = self._status_sent = False
         self._peer: str | None = None
@@ -82,9 +91,32 @@ class ServerCall:
         message = event.batch_operations[0].message()
         return grpc.aio.EOF if message is None else self._decode(message)
 
-    async def write(self, response: Any) -> None:
+    async def for_each(self, callback: MessageCallback) -> None:
+        """Pass every request to `callback` in the event that delivers it."""
+        while True:
+            stopped: _Stopped = asyncio.get_running_loop().create_future()
+            self._receive_for(callback, stopped)
+            if (pending := await stopped) is None:
+                return
+            await pending
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether `send` may be called. gRPC takes one message at a time."""
+        return not (self._is_sending or self._status_sent)
+
+    def send(self, message: bytes, head: bytes = b"") -> None:
+        """Send a response without waiting for flow control."""
+        self._is_sending = True
+        operation = cygrpc.SendMessageOperation(head + message, 0)
+        self._submit(self._with_headers(operation), self._on_sent)
+
+    async def write(self, response: Any, head: bytes = b"") -> None:
         """Send a response, and wait until flow control has accepted it."""
-        await self._complete(self._with_headers(self._encode(response)))
+        await self._wait_sent()
+        serialize = self._handler.response_serializer
+        self.send(response if serialize is None else serialize(response), head)
+        await self._wait_sent()
 
     async def abort(
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
@@ -111,6 +143,47 @@ class ServerCall:
             properties = cygrpc.auth_context(self._open_call()) or {}
             self._auth_context = {name.decode(): values for name, values in properties.items()}
         return self._auth_context
+
+    # Messages of a stream
+
+    def _receive_for(self, callback: MessageCallback, stopped: _Stopped) -> None:
+        if self._status_sent:
+            raise ConnectionResetError("the call has ended")
+        on_event = partial(self._on_message, callback, stopped)
+        self._submit([cygrpc.ReceiveMessageOperation(0)], on_event)
+
+    def _on_message(self, callback: MessageCallback, stopped: _Stopped, event: Any) -> None:
+        if not event.success:
+            self._on_stream_event(stopped, event)
+        if stopped.done():
+            return
+        try:
+            message = event.batch_operations[0].message()
+            pending = None if message is None else callback(message)
+            if message is not None and pending is None:
+                self._receive_for(callback, stopped)
+            elif not stopped.done():
+                stopped.set_result(pending)
+        except Exception as error:
+            if not stopped.done():
+                stopped.set_exception(error)
+
+    def _on_sent(self, event: Any) -> None:
+        self._is_sending = False
+        self._has_failed = self._has_failed or not event.success
+        if self._has_failed and not self._status_sent:
+            self.cancel()
+        if self._sent is not None:
+            self._sent.set()
+
+    async def _wait_sent(self) -> None:
+        """Wait until no message is being sent, or raise `ConnectionResetError`."""
+        while self._is_sending:
+            sent = self._sent = self._sent or asyncio.Event()
+            sent.clear()
+            await sent.wait()
+        if self._has_failed or self._status_sent:
+            raise ConnectionResetError("the call has ended")
 
     # Running the handler
 

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Mapping
+from typing import Any, Final
 
 import grpc.aio
 
@@ -12,10 +12,11 @@ from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import CallPolicy
 from labrpc.grpc.companion_task import run_then_cancel
-from labrpc.grpc.direct import LARGE_BYTES, MessageCallback
+from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, large_head
+from labrpc.grpc.message_stream import MessageStream
 from labrpc.limits import (
     BATCH_BYTES_MAX,
     BATCH_ITEMS_MAX,
@@ -41,40 +42,6 @@ _RESPONSES_QUEUED_MAX: Final = 4 * BATCH_ITEMS_MAX
 
 DISCONNECT_ERRORS: Final = (grpc.aio.BaseError, ConnectionResetError)
 """The errors that reads and writes raise when the peer has disconnected."""
-
-
-class MessageStream(Protocol):
-    """A stream's messages after the handshake, over gRPC or a `DirectConnection`."""
-
-    async def for_each(self, callback: MessageCallback) -> None: ...
-
-    @property
-    def is_writable(self) -> bool: ...
-
-    def send(self, message: bytes, head: bytes = b"") -> None: ...
-
-    async def write(self, message: bytes, head: bytes = b"") -> None: ...
-
-
-class GrpcMessageStream:
-    """Messages sent over the gRPC stream itself, one at a time."""
-
-    is_writable = False
-
-    def __init__(self, context: Context) -> None:
-        self._context = context
-
-    async def for_each(self, callback: MessageCallback) -> None:
-        read: Callable[[], Awaitable[object]] = self._context.read  # returns `EOF` at the end
-        while isinstance(message := await read(), bytes):
-            if (pending := callback(message)) is not None:
-                await pending
-
-    def send(self, message: bytes, head: bytes = b"") -> None:
-        raise AssertionError("a gRPC stream cannot send without waiting; use write()")
-
-    async def write(self, message: bytes, head: bytes = b"") -> None:
-        await self._context.write(head + message)
 
 
 class ServerStream:

@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
@@ -15,17 +15,12 @@ from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Authorizer, PeerInfo
 from labrpc.grpc.direct import LARGE_BYTES
-from labrpc.grpc.direct_port import DirectPort
+from labrpc.grpc.direct_port import DirectPort, Offer
 from labrpc.grpc.handshake import CREDENTIAL_BYTES_MAX, PROTOCOL_VERSION, Identity, Violation
 from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
-from labrpc.grpc.server_stream import (
-    DISCONNECT_ERRORS,
-    Context,
-    GrpcMessageStream,
-    MessageStream,
-    ServerStream,
-)
+from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
+from labrpc.grpc.server_stream import DISCONNECT_ERRORS, Context, ServerStream
 from labrpc.grpc.stream_limits import StreamSlot, StreamSlots
 from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls, certificate_names, check_peer_certificate
 from labrpc.limits import BATCH_ITEMS_MAX, HANDSHAKE_SECONDS
@@ -35,6 +30,8 @@ FirstMessage = TypeVar("FirstMessage", wire.Requests, wire.Frames)
 """The first message of a stream."""
 
 LOGGED_REFUSALS_MAX: Final = 64
+UPGRADE_SECONDS: Final = HANDSHAKE_SECONDS
+"""Time after which a stream that is still on gRPC loses its offer and counts as a fallback."""
 
 log = logging.getLogger("labrpc.grpc.answering")
 
@@ -79,8 +76,7 @@ class WireServices:
         self.call_handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         self.named_frame_handler: NamedFrameHandler | None = None
-        self.fallback_streams = 0
-        """The number of open streams that asked for a direct connection and have not got one."""
+        self._upgrades: dict[UpgradableStream, float] = {}  # with the loop time of the offer
         self.address = ""
         """The address that this process advertises for the port."""
         self.frames_received = 0
@@ -99,6 +95,12 @@ class WireServices:
             )
             for service, (method, handler) in methods.items()
         )
+
+    @property
+    def fallback_streams(self) -> int:
+        """The number of open streams that asked for a direct connection and have not got one."""
+        overdue = asyncio.get_running_loop().time() - UPGRADE_SECONDS
+        return sum(not one.is_upgraded and at <= overdue for one, at in self._upgrades.items())
 
     def has_feed_from(self, name: str) -> bool:
         """Return whether the process with this name has a stream of frames open to this port."""
@@ -136,9 +138,8 @@ class WireServices:
 
     async def _serve_exchange(self, context: Context) -> None:
         client = await self._accept_handshake(context, wire.Requests.FromString)
-        sender, remote = client.hello.sender, client.peer.address
         try:
-            async with self._slots.acquire(sender, remote, is_direct=client.hello.direct) as slot:
+            async with self._slots.acquire(client.hello, client.peer.address) as slot:
                 await self._serve_calls(context, client, slot)
         except Refused as refused:
             await _abort_with(context, refused)
@@ -193,24 +194,39 @@ class WireServices:
     ) -> AsyncIterator[MessageStream]:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(peer.sender)
-        hello.address = self.address
-        offer = None
-        if peer.direct and self.direct is not None:
-            offer = await self.direct.offer(peer.target)
-        if offer is not None:
-            hello.direct_port, hello.direct_key = offer.number, offer.key
-        try:
-            await context.write(wrap(hello).SerializeToString())
-            yield GrpcMessageStream(context) if offer is None else await offer.connection()
-        except TimeoutError:
-            # A peer that cannot connect directly closes this stream and reopens it without
-            # requesting a direct connection. This peer neither connected nor closed the stream.
-            await context.abort(
-                grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the direct connection"
-            )
-        finally:
+        hello.address, hello.upgrade = self.address, True
+        port = self.direct if peer.direct or peer.upgrade else None
+        offer = None if port is None else await port.offer(peer.target)
+        messages = messages_of(context)
+        with ExitStack() as stack:
             if offer is not None:
-                offer.close()
+                hello.direct_port, hello.direct_key = offer.number, offer.key
+            if port is not None and peer.upgrade:
+                messages = stack.enter_context(self._upgradable(messages, offer))
+            elif offer is not None:
+                stack.callback(offer.close)
+            await context.write(wrap(hello).SerializeToString())
+            if offer is not None and not peer.upgrade:
+                messages = await _wait_for_connection(context, offer)
+            yield messages
+
+    @contextmanager
+    def _upgradable(self, grpc: MessageStream, offer: Offer | None) -> Iterator[MessageStream]:
+        """Yield a stream that moves to the offered connection, and close the offer afterward."""
+        loop = asyncio.get_running_loop()
+        stream = UpgradableStream(grpc, loop.create_future() if offer is None else offer.accepted)
+        self._upgrades[stream] = loop.time()
+        with ExitStack() as stack, ExitStack() as offered:
+            stack.callback(self._upgrades.pop, stream)
+            if offer is not None:
+
+                def withdraw() -> None:
+                    if not offer.accepted.done():
+                        offered.close()
+
+                offered.callback(offer.close)
+                stack.callback(loop.call_later(UPGRADE_SECONDS, withdraw).cancel)
+            yield stream
 
     def _on_message(self, sender: str, message: bytes) -> None:
         if len(message) >= LARGE_BYTES and (only := only_field(FRAMES, message)) is not None:
@@ -356,6 +372,18 @@ class WireServices:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         elif error is not None and not isinstance(error, DISCONNECT_ERRORS):
             await _abort_with(context, internal_error(f"the stream from {peer.address}", error))
+
+
+async def _wait_for_connection(context: Context, offer: Offer) -> MessageStream:
+    """Return the direct connection of a peer that sends nothing until it has one."""
+    try:
+        connection = await offer.connection()
+    except TimeoutError:
+        # Such a peer closes the stream if it cannot connect. This one has done neither.
+        await context.abort(
+            grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the direct connection"
+        )
+    return connection
 
 
 async def _abort_with(context: Context, refused: Refused) -> NoReturn:

@@ -1,9 +1,9 @@
 """Connection limits that keep the extra streams of blocking clients from locking out others.
 
-A client needs one call stream to a node. A blocking client opens more on the same gRPC connection
-(`blocking_pool.py`), but works without them. All streams count against the port's connection limit,
-so additional streams are rejected when the port is nearly full, and are evicted in favor of another
-client's first stream. The port therefore always accepts as many clients as its limit allows.
+A client needs one call stream to a node. A blocking client opens more (`blocking_pool.py`), but
+works without them. All streams count against the port's connection limit, so additional streams are
+rejected when the port is nearly full, and are evicted in favor of another client's first stream.
+The port therefore always accepts as many clients as its limit allows.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from labrpc.errors import Refused
+from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.in_flight import PortInFlight
 from labrpc.limits import CLIENT
 
@@ -41,17 +42,13 @@ class StreamSlots:
         self._additional: dict[StreamSlot, None] = {}  # oldest first
 
     @asynccontextmanager
-    async def acquire(
-        self, sender: str, remote: str, *, is_direct: bool
-    ) -> AsyncIterator[StreamSlot]:
-        """Hold a slot for a stream during the block, or raise `Refused` if none is free.
-
-        Args:
-            is_direct: Whether the stream requests a direct connection, as additional ones do.
-        """
-        slot = StreamSlot()
+    async def acquire(self, hello: wire.Hello, remote: str) -> AsyncIterator[StreamSlot]:
+        """Hold a slot for a stream during the block, or raise `Refused` if none is free."""
+        slot, sender = StreamSlot(), hello.sender
+        # Clients of version 0.5.0 do not mark their additional streams.
+        is_additional = hello.additional or (hello.direct and remote in self._first)
         try:
-            if sender == CLIENT and is_direct and remote in self._first:
+            if sender == CLIENT and is_additional:
                 if self._in_flight.client_utilization >= ADDITIONAL_UTILIZATION_MAX:
                     raise Refused(
                         "RESOURCE_EXHAUSTED",

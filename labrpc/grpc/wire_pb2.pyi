@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct", "direct_port", "direct_key", "credential", "address")
+    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct", "direct_port", "direct_key", "credential", "address", "upgrade", "additional")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,8 @@ class Hello(_message.Message):
     DIRECT_KEY_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    ADDITIONAL_FIELD_NUMBER: _ClassVar[int]
     cluster: bytes
     version: int
     sender: str
@@ -28,7 +30,9 @@ class Hello(_message.Message):
     direct_key: bytes
     credential: bytes
     address: str
-    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
+    upgrade: bool
+    additional: bool
+    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ..., upgrade: bool = ..., additional: bool = ...) -> None: ...
 
 class Request(_message.Message):
     __slots__ = ("id", "method", "body", "deadline_ms")

@@ -12,6 +12,7 @@ import uvloop
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.grpc import diagnosis, dialer, direct
+from labrpc.grpc.dialer import StreamOpener
 from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
 from labrpc.grpc.direct_port import DirectPort
 from labrpc.limits import MESSAGE_BYTES_MAX
@@ -52,10 +53,36 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return ports
 
 
+@pytest.fixture
+def old_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide `Hello.upgrade` from both sides, so that each takes the other for version 0.5.0.
+
+    A stream then waits for its direct connection before it sends a message.
+    """
+    hello, check_hello = StreamOpener.hello, StreamOpener.check_hello
+
+    def check_old_hello(self: StreamOpener, message: bytes) -> Any:
+        found, peer = check_hello(self, message)
+        found.upgrade = False
+        return found, peer
+
+    monkeypatch.setattr(StreamOpener, "check_hello", check_old_hello)
+    monkeypatch.setattr(
+        StreamOpener, "hello", lambda self, **flags: hello(self, **flags | {"upgrade": False})
+    )
+
+
+@pytest.fixture(params=["upgrade", pytest.param("old peers", marks=pytest.mark.patches)])
+def any_peers(request: pytest.FixtureRequest) -> None:
+    if request.param == "old peers":
+        request.getfixturevalue("old_peers")
+
+
 async def echo(body: bytes) -> bytes:
     return body
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_calls_and_frames_take_a_connection_each(go: Run, taken: list[int]) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
@@ -67,7 +94,7 @@ def test_calls_and_frames_take_a_connection_each(go: Run, taken: list[int]) -> N
             assert me.channel(peer.address, bulk=True).send(b"bulk")
             await until(lambda: sorted(got) == [b"bulk", b"frame"])
 
-            assert len(taken) == 3
+            await until(lambda: len(taken) == 3)
 
     go(scenario())
 
@@ -205,6 +232,7 @@ def test_oversized_message_closes_the_connection() -> None:
     run(scenario())
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_blocked_direct_port_falls_back_to_grpc(
     go: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -235,12 +263,13 @@ def test_blocked_direct_port_falls_back_to_grpc(
             await until(lambda: b"frame" in got)
 
             assert len(got) == 11
-            assert len(closed) == 2  # one attempt per stream
+            await until(lambda: len(closed) == 2)  # one attempt per stream
 
     go(scenario())
     assert "falling back to gRPC: Connection refused" in caplog.text
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_failed_direct_connection_is_retried_later(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,12 +294,12 @@ def test_failed_direct_connection_is_retried_later(
             assert await me.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
             assert me.channel(peer.address).send(b"frame")
             await until(lambda: got == [b"frame"])
-            assert missed == 2
+            await until(lambda: missed == 2)
 
             def is_direct() -> bool:
                 ends = me._calls[peer.address], me._channels[peer.address, False]
                 me.channel(peer.address).send(b"frame")
-                return all(end._stream is not None and end._stream.is_writable for end in ends)
+                return all(end._stream is not None and end._stream._direct for end in ends)
 
             async with asyncio.timeout(SOON):
                 while not is_direct():
@@ -280,6 +309,7 @@ def test_failed_direct_connection_is_retried_later(
     go(scenario())
 
 
+@pytest.mark.usefixtures("old_peers")
 def test_peer_restart_during_dial_does_not_disable_direct_mode(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
@@ -325,6 +355,7 @@ def test_handshake_times_out_without_a_hello(
     run(scenario())
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_slow_peer_still_gets_a_direct_connection(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
@@ -341,9 +372,9 @@ def test_slow_peer_still_gets_a_direct_connection(
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
             assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
+            await until(lambda: taken)
 
     go(scenario())
-    assert len(taken) == 1
 
 
 def test_no_direct_connection_if_disabled_or_on_a_unix_socket(
@@ -366,10 +397,8 @@ def test_an_empty_frame_that_waits_is_not_overtaken(go: Run) -> None:
             peer.listen(got.append)
             channel = me.channel(peer.address)
             channel.send(b"first")
-            await until(lambda: got)
-            assert channel._stream is not None
+            await until(lambda: got and channel._stream.is_writable and channel._stream._direct)
             way = channel._stream._direct
-            assert way is not None
 
             way.pause_writing()
             channel.send(b"")
@@ -400,7 +429,7 @@ def test_every_frame_counts_as_sent_or_as_dropped(go: Run, made: list[DirectConn
         async with server() as peer, client() as me:
             channel = me.channel(peer.address)
             channel.send(b"first")
-            await until(lambda: channel.connected)
+            await until(lambda: made and channel._stream.is_writable)
 
             made[0].abort()
             channel.send(b"in vain")
@@ -417,6 +446,7 @@ def test_a_call_to_a_broken_connection_was_not_sent(go: Run, made: list[DirectCo
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:
             assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
+            await until(lambda: made)
 
             made[0].abort()
 
@@ -425,6 +455,7 @@ def test_a_call_to_a_broken_connection_was_not_sent(go: Run, made: list[DirectCo
     go(scenario())
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_broken_connection_ends_its_stream_and_next_call_redials(
     go: Run, made: list[DirectConnection]
 ) -> None:
@@ -438,16 +469,18 @@ def test_broken_connection_ends_its_stream_and_next_call_redials(
         async with server(hold=hold, echo=echo) as peer, client() as me:
             calling = asyncio.create_task(outcome(me.call(peer.address, "hold", b"", timeout=5)))
             await arrived.wait()
+            await until(lambda: made)
 
             made[0].abort()
 
             assert await calling is Unknown  # it was sent
             assert await me.call(peer.address, "echo", b"again", timeout=5) == b"again"
-            assert len(made) == 2
+            await until(lambda: len(made) == 2)
 
     go(scenario())
 
 
+@pytest.mark.usefixtures("any_peers")
 def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     """The gRPC stream can end while the last responses are in flight on the direct connection."""
 

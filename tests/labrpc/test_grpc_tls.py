@@ -89,6 +89,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
     async def scenario() -> None:
         async with port(tls(pki.node)) as peer, dialling(tls(pki.client)) as me:
             assert await me.call(peer.address, "echo", b"one", timeout=SOON) == b"one"
+            await until(lambda: made)
             secured = made[0]._connection.get_extra_info("ssl_object")
             assert secured.version() == "TLSv1.3"
 
@@ -131,9 +132,9 @@ def test_half_rotated_certificate_falls_back_to_grpc(
         mine = replace(tls(pki.client), context=half)
         async with port(tls(pki.node)) as peer, dialling(mine) as me:
             assert await me.call(peer.address, "echo", b"one", timeout=SOON) == b"one"
+            await until(lambda: "back to gRPC: TLS: is not the key of tls.crt" in caplog.text)
 
     run(scenario())
-    assert "falling back to gRPC: TLS: is not the key of tls.crt" in caplog.text
 
 
 def test_calls_and_frames_work_over_mutual_tls(pki: Pki) -> None:

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc import http2, huffman, resolver, tls
+from labrpc.grpc import http2, http2_frames, huffman, resolver, tls
 from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
@@ -131,18 +131,18 @@ def test_headers_are_decoded_per_rfc_7541() -> None:
     block = (
         b"\x3f\xe1\x1f\x88"
         + b"\0"
-        + http2._encode_literal("grpc-message")
-        + http2._encode_literal(long)
+        + http2_frames.encode_literal("grpc-message")
+        + http2_frames.encode_literal(long)
     )
 
-    assert http2._decode_headers(block) == {":status": "200", "grpc-message": long}
+    assert http2_frames.decode_headers(block) == {":status": "200", "grpc-message": long}
 
 
 def test_huffman_coded_headers_are_decoded() -> None:
     """The strings are from RFC 7541, appendices C.4.3 and C.6.1."""
     block = bytes.fromhex("48826402" + "408825a849e95ba97d7f8925a849e95bb8e8b4bf")
 
-    assert http2._decode_headers(block) == {":status": "302", "custom-key": "custom-value"}
+    assert http2_frames.decode_headers(block) == {":status": "302", "custom-key": "custom-value"}
 
 
 @pytest.mark.parametrize("coded", ["00", "1fff", "ffffffff"], ids=["zeros", "too long", "EOS"])

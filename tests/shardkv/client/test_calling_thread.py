@@ -58,6 +58,7 @@ from shardkv.protocol.kv import (
     encode_reply,
 )
 from shardkv.types import Answer, Code
+from tests.labrpc.test_grpc_services import Shelf
 from tests.support.fake_store import FakeStore, Fate
 from tests.support.processes import wait_for
 from tests.support.thread_handoffs import hand_offs
@@ -71,7 +72,10 @@ Hook = Callable[[], Awaitable[object]]
 class World:
     """A client and its nodes, which all run on the client's event loop."""
 
-    def __init__(self, limits: PortLimits | None = None, **options: Any) -> None:
+    def __init__(
+        self, limits: PortLimits | None = None, *, direct: bool = True, **options: Any
+    ) -> None:
+        self.is_direct = direct
         self.store = FakeStore(gids=(1, 2), nshards=1)
         self.nodes: list[GrpcTransport] = []
         self.frames: list[Frame] = []
@@ -86,8 +90,14 @@ class World:
         async with AsyncExitStack() as stack:
             for name in "ab":
                 node = GrpcTransport(
-                    CLUSTER, name, address=LOOPBACK, limits=limits, close_grace_seconds=0.05
+                    CLUSTER,
+                    name,
+                    address=LOOPBACK,
+                    limits=limits,
+                    close_grace_seconds=0.05,
+                    direct=self.is_direct,
                 )
+                node.serve_kv(Shelf())  # selects the server that a node's client port has
                 node.serve(KV, partial(self._serve, node))
                 await node.start()
                 stack.push_async_callback(node.close)
@@ -149,9 +159,14 @@ class World:
 FULL = Answer(Code.SESSIONS_FULL, (4096,))
 
 
+@pytest.fixture(params=[True, pytest.param(False, marks=pytest.mark.slow)], ids=["direct", "grpc"])
+def direct(request: pytest.FixtureRequest) -> bool:
+    return request.param
+
+
 @pytest.fixture
-def world() -> Iterator[World]:
-    made = World()
+def world(direct: bool) -> Iterator[World]:
+    made = World(direct=direct)
     with made.kv:
         made.warm()
         yield made
@@ -600,8 +615,8 @@ def test_a_shard_that_opens_no_more_sessions_still_serves_all_threads(world: Wor
     assert world.kv.get("log") == b"xy"
 
 
-def test_a_node_at_its_connection_limit_is_served_through_the_engine() -> None:
-    world = World(PortLimits(connections_max=1))
+def test_a_node_at_its_connection_limit_is_served_through_the_engine(direct: bool) -> None:
+    world = World(PortLimits(connections_max=1), direct=direct)
     with world.kv as kv:
         kv.put("k", "v")
         node = world.transport.blocking_pool()._nodes[world.nodes[0].address]
@@ -612,8 +627,8 @@ def test_a_node_at_its_connection_limit_is_served_through_the_engine() -> None:
         assert len(world.frames) == 20
 
 
-def test_pooled_connection_is_evicted_for_new_client_at_the_limit() -> None:
-    world = World(PortLimits(connections_max=2))
+def test_pooled_connection_is_evicted_for_new_client_at_the_limit(direct: bool) -> None:
+    world = World(PortLimits(connections_max=2), direct=direct)
 
     async def call_as_another_client() -> None:
         other = GrpcTransport(CLUSTER, CLIENT)

@@ -1,0 +1,157 @@
+"""Tests for the blocking connections to a node that has no direct connection."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from labrpc.errors import Refused, Unknown
+from labrpc.grpc import blocking_pool, dialer, options
+from labrpc.grpc.blocking import BlockingConnection
+from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
+from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.transport import GrpcTransport
+from labrpc.limits import BODY_BYTES_MAX
+from tests.labrpc.test_grpc_services import Shelf
+from tests.support.certs import Authority, tls
+from tests.support.wire import CLUSTER, LOOPBACK, SOON, Gate, Wire, client, echo, run, until
+
+pytestmark = pytest.mark.retryable
+
+
+@asynccontextmanager
+async def node(*, direct: bool = False, **settings):
+    transport = GrpcTransport(
+        CLUSTER, "n1", address=LOOPBACK, direct=direct, close_grace_seconds=2, **settings
+    )
+    transport.serve("echo", echo)
+    transport.serve_kv(Shelf())
+    await transport.start()
+    try:
+        yield transport
+    finally:
+        await transport.close()
+
+
+async def borrow(me: GrpcTransport, address: str) -> BlockingConnection:
+    pool, found = me.blocking_pool(), []
+
+    def has_one() -> bool:
+        found[:] = filter(None, [pool.borrow(address)])
+        if not found:
+            pool.maybe_grow(address)
+        return bool(found)
+
+    await until(has_one)
+    return found.pop()
+
+
+async def call(connection: BlockingConnection, body: bytes, method: str = "echo") -> bytes:
+    return await asyncio.to_thread(connection.call, method, body, SOON)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plaintext", "TLS"])
+def test_bodies_of_all_sizes_pass_flow_control(tmp_path: Path, has_tls: bool) -> None:
+    files = Authority(tmp_path).sign("n1", ("n1", "IP:127.0.0.1"))
+    security = {"tls": tls(files)} if has_tls else {}
+
+    async def scenario() -> None:
+        async with node(**security) as peer, client(**security) as me:
+            connection = await borrow(me, peer.address)
+            assert isinstance(connection, BlockingGrpcConnection)
+
+            for size in (0, 1, 16_384, 65_536, BODY_BYTES_MAX, 7, BODY_BYTES_MAX, BODY_BYTES_MAX):
+                body = bytes([size % 251]) * size
+                assert await call(connection, body) == body
+            with pytest.raises(Refused, match="unknown method"):
+                await call(connection, b"", "nothing")
+            assert await call(connection, b"again") == b"again"
+
+    run(scenario())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["idle", "waiting"])
+def test_the_connection_answers_keepalive_pings(
+    monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    """gRPC's own threads send the pings, so this test has to wait in real time."""
+    often = {"grpc.keepalive_time_ms": 100, "grpc.keepalive_timeout_ms": 700}
+    monkeypatch.setattr(options, "_COMMON", tuple((dict(options._COMMON) | often).items()))
+    monkeypatch.setattr(blocking_pool, "PING_SECONDS", 0.05)
+
+    async def scenario() -> None:
+        gate = Gate()
+        async with node() as peer, client(calls_only=True) as me:
+            peer.serve("hold", gate)
+            connection = await borrow(me, peer.address)
+            asyncio.get_running_loop().call_later(2, gate.open.set)
+            if state == "idle":
+                me.blocking_pool().release(connection)
+                await gate.open.wait()
+                assert me.blocking_pool().borrow(peer.address) is connection
+
+            assert await call(connection, b"abc", "hold") == b"abc"
+
+    run(scenario())
+
+
+def test_a_node_that_stops_gracefully_still_replies() -> None:
+    async def scenario() -> None:
+        gate = Gate()
+        async with node() as peer, client() as me:
+            peer.serve("hold", gate)
+            calling = asyncio.create_task(call(await borrow(me, peer.address), b"abc", "hold"))
+            await until(lambda: gate.begun)
+
+            closing = asyncio.create_task(peer.close())
+            await until(lambda: peer.server.in_flight.closing)
+            gate.open.set()
+
+            assert await calling == b"abc"
+            await closing
+
+    run(scenario())
+
+
+def test_it_goes_through_a_proxy_and_a_cut_leaves_the_outcome_unknown() -> None:
+    async def scenario() -> None:
+        gate = Gate()
+        async with node(direct=True) as peer, Wire(peer.address) as proxy, client() as me:
+            peer.serve("hold", gate)
+            connection = await borrow(me, proxy.address)
+            calling = asyncio.create_task(call(connection, b"", "hold"))
+            await until(lambda: gate.begun)
+
+            proxy.cut()
+
+            with pytest.raises(Unknown):
+                await calling
+            assert not connection.is_reusable
+            gate.open.set()
+
+    run(scenario())
+
+
+def test_a_blocked_direct_port_is_tried_again_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def blocked(*_: object) -> None:
+        raise NoDirectWay("timed out")
+
+    async def scenario() -> None:
+        async with node(direct=True) as peer, client() as me:
+            pool = me.blocking_pool()
+            with monkeypatch.context() as patch:
+                patch.setattr(BlockingConnection, "present_key", blocked)
+                patch.setattr(dialer, "FALLBACK_SECONDS", 0)
+                fallback = await borrow(me, peer.address)
+            assert isinstance(fallback, BlockingGrpcConnection)
+            assert await call(fallback, b"abc") == b"abc"
+            pool.release(fallback)
+
+            pool.trim()
+
+            assert type(await borrow(me, peer.address)) is BlockingConnection
+
+    run(scenario())
