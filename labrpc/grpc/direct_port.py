@@ -146,7 +146,9 @@ class DirectPort:
     def warning(self, fallback_streams: int) -> str:
         """Return advice for the operator if peers have fallen back to gRPC, and "" otherwise."""
         since = asyncio.get_running_loop().time() - RECENT_SECONDS
-        if fallback_streams:
+        # Without a missed offer, the streams came through a proxy or load balancer, or exceeded the
+        # connection limit. Opening a port would not help them.
+        if fallback_streams and self.offers_missed:
             streams = "1 stream" if fallback_streams == 1 else f"{fallback_streams} streams"
             problem = f"{streams} on port {self._bound} fell back from direct connections to gRPC"
         elif len(self._missed_at) == RECENT_MISSES and self._missed_at[0] >= since:

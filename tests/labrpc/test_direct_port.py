@@ -5,6 +5,7 @@ import contextlib
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -241,6 +242,12 @@ async def accept(offer: Offer, tls: ssl.SSLContext | None = None) -> DirectConne
     return connection
 
 
+def advice(port: DirectPort) -> str:
+    """Return the warning for a stream that has missed its offer."""
+    port.offers_missed = 1
+    return port.warning(1)
+
+
 def is_free(number: int) -> bool:
     """Return whether another program could listen on the port."""
     try:
@@ -251,9 +258,9 @@ def is_free(number: int) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def node_at(number: int) -> AsyncIterator[GrpcTransport]:
+async def node_at(number: int, bind: Address | None = None) -> AsyncIterator[GrpcTransport]:
     address = Address(f"{HOST}:{number}")
-    node = GrpcTransport(CLUSTER, "n", address=address, direct_port_offset=OFFSET)
+    node = GrpcTransport(CLUSTER, "n", address=address, bind=bind, direct_port_offset=OFFSET)
     node.serve("echo", echo)
     await node.start()
     try:
@@ -295,11 +302,11 @@ def test_taken_port_is_replaced_by_an_ephemeral_one_until_it_is_free(go: Run, ba
             with socket.create_server((HOST, base + OFFSET)):
                 during = await offer_of(port, base)
                 (await accept(during)).abort()
-                assert f"free port {base + OFFSET} (Address already in use)" in port.warning(1)
+                assert f"free port {base + OFFSET} (Address already in use)" in advice(port)
             after = await offer_of(port, base)
 
             assert during.number != base + OFFSET == after.number
-            assert f"open TCP port {base + OFFSET} " in port.warning(1)
+            assert f"open TCP port {base + OFFSET} " in advice(port)
             during.close()
             after.close()
 
@@ -312,7 +319,7 @@ def test_offset_beyond_the_last_port_selects_an_ephemeral_one(grpc_port: int) ->
         async with fixed(grpc_port) as port:
             offer = await offer_of(port, grpc_port)
             (await accept(offer)).abort()
-            assert "set direct_port_offset" in port.warning(1)
+            assert "set direct_port_offset" in advice(port)
             offer.close()
 
     run(scenario())
@@ -512,7 +519,7 @@ def test_mapped_port_gets_an_offer_only_if_it_is_advertised(base: int) -> None:
         async with fixed(base, advertised=Address(f"{HOST}:17400")) as port:
             offer = await offer_of(port, 17400)
             assert offer.number == 17404 and not is_free(base + OFFSET)
-            assert "open TCP port 17404 " in port.warning(1)
+            assert "open TCP port 17404 " in advice(port)
             offer.close()
 
             assert await port.offer(f"{HOST}:27400") is None
@@ -520,6 +527,41 @@ def test_mapped_port_gets_an_offer_only_if_it_is_advertised(base: int) -> None:
                 assert await port.offer(f"{HOST}:17400") is None
 
     run(scenario())
+
+
+def test_client_connects_directly_through_a_port_mapping(base: int, taken: list[int]) -> None:
+    outer = free_base_port(1)
+
+    async def forward(inner: int, *caller: Any) -> None:
+        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+                while data := await reader.read(1 << 16):
+                    writer.write(data)
+
+        reader, writer = await asyncio.open_connection(HOST, inner)
+        await asyncio.gather(copy(caller[0], writer), copy(reader, caller[1]))
+
+    async def scenario() -> None:
+        relays: list[asyncio.Task[None]] = []
+
+        def relay(inner: int, *caller: Any) -> None:
+            relays.append(asyncio.create_task(forward(inner, *caller)))
+
+        mapping = [
+            await asyncio.start_server(partial(relay, base + by), HOST, outer + by)
+            for by in (0, OFFSET)
+        ]
+        async with node_at(outer, bind=Address(f"{HOST}:{base}")) as node, client() as me:
+            assert node.address == f"{HOST}:{outer}"
+            assert await me.call(node.address, "echo", b"a", timeout=SOON) == b"a"
+            await until(lambda: taken)
+            assert await me.call(node.address, "echo", b"b", timeout=SOON) == b"b"
+        for listener in mapping:
+            listener.close()
+        await asyncio.gather(*relays)
+
+    run(scenario())
+    assert taken == [outer + OFFSET]
 
 
 def test_only_repeatedly_missed_offers_cause_a_warning(
@@ -536,6 +578,7 @@ def test_only_repeatedly_missed_offers_cause_a_warning(
                 through_load_balancer = await port.offer(f"balancer:{base}")
                 assert through_load_balancer is not None
                 through_load_balancer.close()
+            assert port.warning(5) == ""
             accepted = await offer_of(port, base)
             (await accept(accepted)).abort()
             accepted.close()

@@ -149,3 +149,16 @@ def test_peers_and_clients_connect_directly_through_fixed_ports(
     wait_for(lambda: {b + 4 for b in BASES} & machine.dialed_ports(client.pid), "a direct client")
     assert machine.fallback_streams() == {"client": 0, "peer": 0}
     assert "fell back" not in machine.warnings()
+
+
+def test_blocked_direct_ports_are_reported_and_the_cluster_stays_healthy(machine: Machine) -> None:
+    machine.admit_only(0, 1, 2)
+
+    machine.start()
+
+    wait_for(lambda: min(machine.fallback_streams().values()) > 0, "fallbacks on both ports")
+    assert {port % 10 for port in machine.dialed_ports()} <= {0, 1, 2}
+    warnings = machine.warnings()
+    assert re.search(r"on port 74(\d)0 fell back .* open TCP port 74(?:\1)4 ", warnings)
+    assert re.search(r"on port 74(\d)1 fell back .* open TCP port 74(?:\1)5 ", warnings)
+    machine.run(*PROGRAM, "ctl", "wait")
