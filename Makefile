@@ -187,7 +187,7 @@ allocation: $(DEV_STAMP)  ## run the healer on generated clusters; options: ALLO
 
 # The seeds are fixed, so that the result depends only on the change. The first run covers the regression
 # seeds and as much of a range as fits in the budget. The others cover permanent node loss, quorum loss,
-# the loss of a whole group, and hinted writes. Fresh seeds are part of `make test`.
+# the loss of a whole group, hinted writes, and read leases. Fresh seeds are part of `make test`.
 ci-sim: $(STAMP)  ## run the simulator's regression seeds, then CI_SIM_SEEDS for CI_SIM_SECONDS
 	timeout --kill-after=10 $$(( $(CI_SIM_SECONDS) + 180 )) \
 		$(BIN)/python -m simulator --corpus tests/simulation/corpus.txt \
@@ -200,6 +200,8 @@ ci-sim: $(STAMP)  ## run the simulator's regression seeds, then CI_SIM_SEEDS for
 		$(BIN)/python -m simulator --seeds 1..40 --also group-loss --seconds 8 --budget 30 --jobs $(JOBS)
 	timeout --kill-after=10 300 \
 		$(BIN)/python -m simulator --seeds 1..60 --also hinted-handoff --seconds 15 --budget 30 --jobs $(JOBS)
+	timeout --kill-after=10 300 \
+		$(BIN)/python -m simulator --seeds 1..40 --also read-leases --seconds 8 --budget 30 --jobs $(JOBS)
 
 # These tests run one at a time. `make verify` and `make release-tests` run shorter versions of them.
 ci-real: $(DEV_STAMP)  ## run the long fault tests on real processes: kills, power cuts, partitions, disk faults, migrations

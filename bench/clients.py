@@ -39,6 +39,7 @@ class Row(NamedTuple):
     """The CPU quota of each node."""
     is_open_loop: bool = False
     """Whether requests arrive at a fixed rate, so that only their latency is of interest."""
+    operations: Sequence[str] = OPERATIONS
 
 
 _PROCESSES_32: Final = partial(blocking, processes=32)
@@ -70,6 +71,19 @@ ROWS: Final[Mapping[str, Row]] = {
         partial(blocking, processes=PACED_PROCESSES, per_second=ARRIVALS_PER_SECOND),
         network=Network(peer_delay_seconds=PEER_DELAY_MS / 1000),
         is_open_loop=True,
+    ),
+    "p1-leases": Row(
+        "1 process, `read_leases: true`",
+        blocking,
+        network=Network(read_leases=True),
+        operations=("get",),
+    ),
+    "delay-leases": Row(
+        f"{ARRIVALS_PER_SECOND} requests/s, {PEER_DELAY_MS} ms between nodes, `read_leases: true`",
+        partial(blocking, processes=PACED_PROCESSES, per_second=ARRIVALS_PER_SECOND),
+        network=Network(peer_delay_seconds=PEER_DELAY_MS / 1000, read_leases=True),
+        is_open_loop=True,
+        operations=("get",),
     ),
 }
 
@@ -104,6 +118,9 @@ def measure(
     for name in names:
         together.setdefault(ROWS[name].protects or name, []).append(name)
     for rows in together.values():
+        operations = [one for one in plan.operations if one in ROWS[rows[0]].operations]
+        if not operations:
+            continue
         with contextlib.ExitStack() as stack:
             try:
                 subjects = [
@@ -115,8 +132,8 @@ def measure(
                 for row in rows:
                     skip(row, str(error))
                 continue
-            for operation in plan.operations:
-                yield from _rounds(subjects, operation, plan)
+            for operation in operations:
+                yield from _rounds(subjects, operation, plan._replace(operations=operations))
 
 
 @contextlib.contextmanager

@@ -158,7 +158,11 @@ def cluster(
 
 @contextlib.contextmanager
 def delayed_cluster(
-    nodes: int, seconds: float, *, program: tuple[str, ...] = PROGRAM
+    nodes: int,
+    seconds: float,
+    *,
+    program: tuple[str, ...] = PROGRAM,
+    environment: Mapping[str, str] = os.environ,
 ) -> Iterator[Running]:
     """Run one group whose peer traffic is delayed by `seconds` each way; see `delay_proxy.py`.
 
@@ -177,8 +181,8 @@ def delayed_cluster(
                 "SEEDS": ",".join(endpoints), "CLIENT": endpoints[number],
                 "PEER": f"{PROXY_HOST}:{port + 1}", "LISTEN_HOST": NODE_HOST,
             }  # fmt: skip
-            environment = os.environ | {f"SHARDKV_{key}": text for key, text in settings.items()}
-            process = subprocess.Popen([*program, "auto"], env=environment, stdout=log, stderr=log)
+            own = {**environment, **{f"SHARDKV_{key}": text for key, text in settings.items()}}
+            process = subprocess.Popen([*program, "auto"], env=own, stdout=log, stderr=log)
             stack.callback(process.wait)
             stack.callback(process.kill)
             processes.append(process)

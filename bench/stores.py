@@ -59,6 +59,8 @@ class Network(NamedTuple):
     """shardkv's setting of that name. etcd has no counterpart."""
     peer_delay_seconds: float = 0.0
     """The one-way delay between nodes."""
+    read_leases: bool = False
+    """shardkv's setting of that name. The etcd server does not offer lease-based reads."""
 
 
 LOOPBACK: Final = Network()
@@ -157,13 +159,17 @@ class Shardkv(Cluster):
     def started(
         cls, build: Build, tls: Certificates | None = None, network: Network = LOOPBACK
     ) -> Iterator["Shardkv"]:
+        environment = dict(os.environ)
+        if network.read_leases:
+            environment["SHARDKV_READ_LEASES"] = "true"
         if delay := network.peer_delay_seconds:
             if tls or not network.direct_connections:
-                raise ValueError("a delay between nodes requires the default settings and no TLS")
-            with delayed_cluster(NODES, delay, program=build.program) as running:
+                raise ValueError("a delay between nodes requires direct connections and no TLS")
+            with delayed_cluster(
+                NODES, delay, program=build.program, environment=environment
+            ) as running:
                 yield cls(build, None, running)
             return
-        environment = dict(os.environ)
         if not network.direct_connections:
             environment["SHARDKV_DIRECT_CONNECTIONS"] = "false"
         if tls:

@@ -147,7 +147,10 @@ def readme(loads: Found, outages: Found) -> Section:
     lines = []
     for name in dict.fromkeys(name for name, _ in rows if not ROWS[name].is_open_loop):
         cells = [ROWS[name].title]
-        for row in (rows[name, operation] for operation in OPERATIONS):
+        for row in (rows.get((name, operation)) for operation in OPERATIONS):
+            if row is None:
+                cells += ["", ""]
+                continue
             cells += [_rate(row[OURS]), f"{median(_ratios(row[OURS], row[ETCD])):.1f}"]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
@@ -247,6 +250,12 @@ def _method(found: Found) -> Section:
         yield (
             "**`direct_connections: false`:** shardkv's clients and nodes send everything over "
             "gRPC, as they do when a firewall allows only the fixed ports. etcd runs unchanged.\n"
+        )
+    if measured & {"p1-leases", "delay-leases"}:
+        yield (
+            "**`read_leases: true`:** shardkv's leader serves gets under a "
+            "[read lease](data-model.md#read-leases), which assumes bounded clock drift. etcd runs "
+            "unchanged and confirms each linearizable read with a quorum, which does not.\n"
         )
     if "delay" in measured:
         yield (

@@ -9,7 +9,7 @@ import pytest
 from bench import report
 from bench.__main__ import parse
 from bench.builds import BenchmarkError
-from bench.clients import OPERATIONS, ROWS
+from bench.clients import ROWS
 from bench.failover import outage_seconds
 from bench.measuring import CpuWatch, quantile, save
 from bench.pages import features, headline
@@ -26,7 +26,11 @@ def rounds(*rates: float, **changes: Any) -> list[dict[str, Any]]:
 def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, Any]:
     """A complete result in which every row has the same rounds."""
     stores = {"shardkv": ours, "etcd": etcd}
-    rows = [{"row": row, "operation": op, "stores": stores} for row in ROWS for op in OPERATIONS]
+    rows = [
+        {"row": row, "operation": op, "stores": stores}
+        for row in ROWS
+        for op in ROWS[row].operations
+    ]
     options = {"rounds": len(ours), "seconds": 2}
     about = {"cores": 2, "version": "9.9.9", "compiled": False, "options": options}
     about["load_before"] = 0.0
@@ -110,6 +114,14 @@ def test_the_loads_where_etcd_wins_are_named() -> None:
         f"**etcd is faster** with 32 gRPC connections (gets 0.45); {ROWS['delay'].title} "
         "(p99 of puts). "
     )
+
+
+def test_a_row_without_puts_has_empty_cells_in_the_readme() -> None:
+    outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
+
+    text = "\n".join(headline.readme(result(rounds(900), rounds(300)), outages))
+
+    assert f"| {ROWS['p1-leases'].title} |  |  | 900 | 3.0 |" in text
 
 
 def test_an_open_loop_is_shown_with_latencies_and_without_a_ratio() -> None:

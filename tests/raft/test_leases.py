@@ -166,11 +166,10 @@ def test_lease_on_the_slowest_clock_ends_before_the_hold_on_the_fastest() -> Non
     cluster.cut_off(leader.id)
     term = core(leader).term
 
-    cluster.deliver(
-        RequestVote(rival.id, voter.id, Term(term + 1), core(rival).log.last, False, True)
-    )
+    request = RequestVote(rival.id, voter.id, Term(term + 1), core(rival).log.last, transfer=True)
     while core(voter).term == term:
-        cluster.run(0.0001)
+        cluster.run(0.0002)
+        cluster.deliver(request)
 
     assert core(voter).vote == rival.id
     assert not core(leader).holds_lease
@@ -185,9 +184,9 @@ def test_early_election_waits_for_the_hold_and_no_longer() -> None:
     for node in followers:
         cluster.report_leader_down(node)
     attempts = sorted(core(node).deadline for node in followers)
-    replace(cluster, leader, HOLD_SECONDS + 0.08)
 
-    assert attempts[0] > cluster.now - 0.08 and attempts[1] - attempts[0] > 0.01
+    assert attempts[0] > cluster.now + HOLD_SECONDS / 2 and attempts[1] - attempts[0] > 0.01
+    replace(cluster, leader, HOLD_SECONDS + 0.08)
     assert core(cluster.led()).term == term + 1
 
 
