@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 import urllib.request
 from contextlib import suppress
 from itertools import count
@@ -15,7 +16,9 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.errors import ShardKVError
+from shardkv.process.node import lease_options
 from shardkv.protocol.kv import KV, Get, decode_reply, encode_frame
+from shardkv.settings.table import NodeConfig
 from shardkv.types import Row
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxied_cluster import through_proxies
@@ -104,6 +107,18 @@ async def depose(cluster: Cluster, eyes: StatusPoller, links: Links, search: Sea
         cluster.resume(leader)
         links.reconnect()
         await eyes.wait_caught_up(60)
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
+def test_lease_clock_counts_the_time_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
+    after_a_suspend = {time.CLOCK_MONOTONIC: 10.0, time.CLOCK_BOOTTIME: 70.0}
+    options = lease_options(NodeConfig(node="n1"))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "clock_gettime", after_a_suspend.__getitem__)
+        reading = options.clock()
+
+    assert (options.enabled, reading) == (False, 70.0)
 
 
 @pytest.mark.release

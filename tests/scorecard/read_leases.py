@@ -137,6 +137,11 @@ _ROWS = (
         "A63", "the segment collector relies on the lease", USERS + "[segment_gc]",
         Edit("shardkv.redis.segment_gc", "kv.start_get(name)", "kv.row_of(name)"),
     ),
+    (
+        "A64", "the lease clock stops while the machine is suspended",
+        "tests/processes/test_read_leases.py::test_lease_clock_counts_the_time_suspended",
+        Edit("shardkv.process.node", "read_leases, awake_or_asleep", "read_leases, time.monotonic"),
+    ),
 )  # fmt: skip
 
 
