@@ -271,27 +271,28 @@ async def node_at(number: int, bind: Address | None = None) -> AsyncIterator[Grp
 
 def test_fixed_port_is_open_only_while_an_offer_is_pending(go: Run, base: int) -> None:
     async def scenario() -> None:
-        async with fixed(base) as port:
+        async with fixed(base) as port, contextlib.AsyncExitStack() as stack:
             assert is_free(base + OFFSET)
             first, second = await offer_of(port, base), await offer_of(port, base)
+            stack.callback(first.close)
             assert first.number == second.number == base + OFFSET
 
             here = await accept(first)
+            stack.callback(here.abort)
             assert not is_free(base + OFFSET)
             second.close()
             assert is_free(base + OFFSET)
 
+            there = first.accepted.result()
             await here.write(b"still connected")
-            assert await first.accepted.result().read() == b"still connected"
-            third = await offer_of(port, base)
-            again = await accept(third)
-            assert third.number == base + OFFSET and is_free(base + OFFSET)
-            for connection in (here, again):
-                connection.abort()
-            accepted = third.accepted.result()._connection.get_extra_info("socket")
+            assert await there.read() == b"still connected"
+            accepted = there._connection.get_extra_info("socket")
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-            first.close()
-            third.close()
+
+            third = await offer_of(port, base)
+            stack.callback(third.close)
+            (await accept(third)).abort()
+            assert third.number == base + OFFSET and is_free(base + OFFSET)
 
     go(scenario())
 
@@ -498,18 +499,22 @@ def test_key_is_worthless_once_its_port_has_closed(go: Run, base: int) -> None:
     """A late peer reveals the key to the port's next owner, which must not be able to use it."""
 
     async def scenario() -> None:
-        async with fixed(base) as port, fixed(base) as neighbor:
+        async with (
+            fixed(base) as port,
+            fixed(base) as neighbor,
+            contextlib.AsyncExitStack() as stack,
+        ):
             late = await offer_of(port, base)
+            stack.callback(late.close)
             port._end_hold(late)
 
             for owner in (neighbor, port):
                 pending = await offer_of(owner, base)
                 assert pending.number == late.number
                 with pytest.raises(NoDirectWay, match="did not accept the key"):
-                    await connect(HOST, late.number, late.key, None, PATIENCE)
+                    (await accept(late)).abort()
                 assert not late.accepted.done() and not pending.accepted.done()
                 pending.close()
-            late.close()
 
     go(scenario())
 

@@ -1,0 +1,37 @@
+"""Scorecard rows for the fixed ports of direct connections, which a node only borrows."""
+
+from collections.abc import Iterator
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+TESTS = "tests/labrpc/test_direct_port.py::"
+PORT = "labrpc.grpc.direct_port"
+
+_ROWS = (
+    (
+        "O01", "a key stays valid after the port that it was offered for has closed",
+        "test_key_is_worthless_once_its_port_has_closed",
+        Edit(PORT, "found is not None and found.listener is listener", "found is not None"),
+    ),
+    (
+        "O02", "a starting node does not wait for a borrowed port",
+        "test_starting_server_waits_for_a_borrowed_port",
+        Edit(PORT, "borrowed=True", "borrowed=False"),
+    ),
+    (
+        "O03", "peers that never connect keep the fixed port open",
+        "test_peers_that_never_connect_cannot_keep_the_port_open",
+        Edit(PORT, "self._duty.must_rest(loop.time())", "False"),
+    ),
+    (
+        "O04", "the fixed port closes while another offer is pending",
+        "test_fixed_port_is_open_only_while_an_offer_is_pending",
+        Edit(PORT, "not self._holds and self._fixed is not None", "self._fixed is not None"),
+    ),
+)  # fmt: skip
+
+
+def rows() -> Iterator[Row]:
+    for id_, what, test, edit in _ROWS:
+        yield Row(id_, what, edit, ("test",), tests(TESTS + test))
