@@ -249,7 +249,7 @@ def _method(found: Found) -> Section:
     if "p32-indirect" in measured:
         yield (
             "**`direct_connections: false`:** shardkv's clients and nodes send everything over "
-            "gRPC, as they do when a firewall allows only the fixed ports. etcd runs unchanged.\n"
+            "gRPC, as they do when a firewall blocks the direct ports. etcd runs unchanged.\n"
         )
     if measured & {"p1-leases", "delay-leases"}:
         yield (

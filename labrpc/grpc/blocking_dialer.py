@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.blocking import BlockingConnection, ConnectionBroken, connect_socket
 from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
-from labrpc.grpc.dialer import CONNECT_SECONDS, DirectConnector, Stream, StreamOpener
+from labrpc.grpc.dialer import UPGRADE_SECONDS, DirectConnector, Stream, StreamOpener
 from labrpc.grpc.direct import NoDirectWay
 from labrpc.limits import HANDSHAKE_SECONDS
 
@@ -48,7 +48,7 @@ async def _open_direct(
     opener: StreamOpener, connector: DirectConnector, offer: wire.Hello
 ) -> BlockingConnection | None:
     try:
-        async with _attempt(CONNECT_SECONDS) as timeout:
+        async with _attempt(UPGRADE_SECONDS if offer.upgrade else HANDSHAKE_SECONDS) as timeout:
             connected = await connect_socket(connector.host, offer.direct_port)
             connection = BlockingConnection(opener.address, connected)
             timeout.reschedule(asyncio.get_running_loop().time() + HANDSHAKE_SECONDS)

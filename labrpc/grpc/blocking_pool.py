@@ -2,7 +2,7 @@
 
 The event loop opens, checks and retires the connections. Each belongs to an ordinary call stream,
 so it has passed the same authentication and peer checks as any other, counts against the node's
-connection limit, and closes when that stream does.
+connection limit, and is not used after that stream has closed.
 
 `borrow` and `release` take no lock, because a signal handler may call the client while its thread
 is inside either of them. Each is a single operation on a list, so a connection has at most one

@@ -65,6 +65,7 @@ class PeerChannel:
         self._task: asyncio.Task[None] | None = None
         self._dial_task: asyncio.Task[Stream] | None = None
         self._stream: Stream | None = None  # set while the stream accepts frames
+        self._is_replacing = False  # whether the stream is being closed by `try_direct`
         self._may_queue = not closed
         self.connected = False
         self.frames_sent = 0
@@ -105,12 +106,14 @@ class PeerChannel:
             self._dial_task.cancel()
 
     def try_direct(self) -> None:
-        """Close a stream that fell back to gRPC if it is time to retry a direct connection.
+        """Replace a stream that fell back to gRPC if it is time to retry a direct connection.
 
-        `_run` then opens a new stream.
+        Frames are queued until the peer has read the old stream to its end and the new one is open,
+        so none is lost or reordered.
         """
         if self._stream is not None and self._opener.should_retry_direct:
-            self._stream.half_close()
+            self._stream, self._is_replacing = None, True
+            self._wakeup.set()
 
     def check_peer(self) -> None:
         """Close the stream if its peer has turned out to be the wrong node. `_run` reconnects."""
@@ -131,6 +134,7 @@ class PeerChannel:
         loop = asyncio.get_running_loop()
         backoff_ms = RECONNECT_INITIAL_MILLISECONDS
         while True:
+            is_replaced = False
             timer = loop.call_later(DIAL_SECONDS, self._on_disconnected)
             try:
                 # gRPC keeps trying to connect, with its own backoff.
@@ -139,6 +143,7 @@ class PeerChannel:
                 backoff_ms = RECONNECT_INITIAL_MILLISECONDS
                 self.connected = self._may_queue = True
                 await self._run_stream(stream)
+                is_replaced = True  # on purpose, so the channel stays connected
             except (StreamLost, DecodeError, Violation) as lost:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
@@ -152,9 +157,12 @@ class PeerChannel:
                 log.exception("the channel to %s failed unexpectedly; reconnecting", self._address)
             finally:
                 timer.cancel()
-                self._on_disconnected()
-            await asyncio.sleep(backoff_ms / 1000)
-            backoff_ms = min(2 * backoff_ms, RECONNECT_MAX_MILLISECONDS)
+                self._is_replacing = False
+                if not is_replaced:
+                    self._on_disconnected()
+            if not is_replaced:
+                await asyncio.sleep(backoff_ms / 1000)
+                backoff_ms = min(2 * backoff_ms, RECONNECT_MAX_MILLISECONDS)
 
     async def _dial(self) -> Stream:
         """Open a stream in a separate task, so that `redial` can cancel it.
@@ -173,6 +181,7 @@ class PeerChannel:
             self._dial_task = None
 
     async def _run_stream(self, stream: Stream) -> None:
+        """Send frames until the stream is lost, which raises, or until it can be replaced."""
         self._stream = stream
         # The peer sends nothing after its handshake, so this task ends only when the stream
         # closes. It detects a disconnect even when there is no frame to send.
@@ -182,15 +191,19 @@ class PeerChannel:
             await run_then_cancel(ended, self._send_until(ended, stream))
         finally:
             stream.cancel()
-            if self._on_lost is not None:
+            if self._on_lost is not None and not self._is_replacing:
                 self._on_lost(stream.peer.name)
 
     async def _send_until(self, ended: "asyncio.Task[NoReturn]", stream: Stream) -> None:
         try:
             while not ended.done():
+                if self._is_replacing:
+                    stream.half_close()
+                    await asyncio.wait([ended])
+                    return
                 await self._wakeup.wait()
                 self._wakeup.clear()
-                while self._frames and not ended.done():
+                while self._frames and not ended.done() and not self._is_replacing:
                     frames = self._pop_batch()
                     size = sum(map(len, frames))
                     try:

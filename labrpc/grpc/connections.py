@@ -18,6 +18,7 @@ import contextlib
 import logging
 import math
 import time
+from collections.abc import Callable
 from typing import Final
 
 from labrpc.errors import Refused
@@ -62,10 +63,17 @@ class PortConnections:
         self._first_seen: dict[str, float] = {}  # by canonical peer
         self._is_crowded = asyncio.Event()
         self._reached_at = self._logged_at = -math.inf
+        self.evict: Callable[[], bool] = lambda: False
+        """Starts to close a connection that its client can do without, if there is one."""
         self.rejected = 0
         """The number of calls and streams that were rejected at the limit."""
         self.closed = 0
         """The number of idle connections that were closed."""
+
+    @property
+    def utilization(self) -> float:
+        """The fraction of `connections_max` that clients have in use."""
+        return len(self._clients) / self._clients_max
 
     def begin(self, peer: str, *, is_client: bool) -> None:
         """Mark a connection as in use until `end` is called with the same arguments.
@@ -75,7 +83,7 @@ class PortConnections:
         """
         running = self._clients if is_client else self._others
         count = running.get(peer, 0)
-        if is_client and not count and len(running) >= self._clients_max:
+        if is_client and not count and len(running) >= self._clients_max and not self.evict():
             self._mark_used(peer)
             raise self.reject()
         running[peer] = count + 1

@@ -182,7 +182,10 @@ class DirectPort:
         if self._is_closed or not self.has_capacity:
             return None
         if port == str(self._bound):
-            offer = self._offer_fixed(self._bound) or self._offer_ephemeral()
+            # An offer through a load balancer is never accepted, and must not hold the fixed port.
+            is_mapped = self._bound != self._advertised
+            offer = self._offer_fixed(self._bound) if is_mapped or dialed == self._address else None
+            offer = offer or self._offer_ephemeral()
         elif port == str(self._advertised):  # no mapping leads to an ephemeral port
             offer = self._offer_fixed(self._advertised)
         else:

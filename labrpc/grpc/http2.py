@@ -100,12 +100,12 @@ class Call:
 
     async def write(self, message: bytes, head: bytes = b"") -> None:
         """Like `send`, but wait for flow control. Raise `InvalidStateError` once closed."""
-        await self._wait_sent()
+        await self.drain()
         self.send(message, head)
-        await self._wait_sent()
+        await self.drain()
 
     async def done_writing(self) -> None:
-        await self._wait_sent()
+        await self.drain()
         assert self._http is not None
         self._http.send(frames.DATA, frames.END_STREAM, self._stream_id, b"")
 
@@ -126,7 +126,7 @@ class Call:
         self.finish(StatusCode.CANCELLED, "canceled locally")
         return True
 
-    async def _wait_sent(self) -> None:
+    async def drain(self) -> None:
         """Wait until the stream has started and the connection has accepted all its data."""
         if not self._started.done():
             await asyncio.wait(
@@ -134,10 +134,9 @@ class Call:
             )
         while not self._final_status.done():
             assert self._http is not None
-            if not self._backlog:
-                await self._http.drained()
+            if self.is_writable:
                 return
-            await self._http.wait_for_window(self._final_status)
+            await self._http.wait_for_room(self._final_status)
         raise asyncio.InvalidStateError("the stream is closed")
 
     # Callbacks from the connection
@@ -194,8 +193,7 @@ class _Http2(asyncio.Protocol):
         )
         self._frame_bytes = frames.INITIAL_FRAME_BYTES
         self._window_updated: asyncio.Future[None] = loop.create_future()
-        self._drained = asyncio.Event()
-        self._drained.set()
+        self._is_paused = False  # whether the send buffer is full
         self._ping_timer: asyncio.TimerHandle | None = None
         self._close_reason = "the connection was lost"
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -228,20 +226,17 @@ class _Http2(asyncio.Protocol):
             self.ready.exception()  # mark it as retrieved, in case nothing awaits it
         for call in list(self._calls.values()):
             call.finish(StatusCode.UNAVAILABLE, self._close_reason)
-        self._drained.set()
 
     def pause_writing(self) -> None:
-        self._drained.clear()
+        self._is_paused = True
 
     def resume_writing(self) -> None:
-        self._drained.set()
+        self._is_paused = False
+        self._notify_window()
 
     @property
     def is_writable(self) -> bool:
-        return self._drained.is_set() and not self._transport.is_closing()
-
-    async def drained(self) -> None:
-        await self._drained.wait()
+        return not (self._is_paused or self._transport.is_closing())
 
     def start_stream(self, call: Call, headers: bytes) -> None:
         self._last_stream_id += 2
@@ -256,7 +251,8 @@ class _Http2(asyncio.Protocol):
     def sendable_bytes(self, call: Call) -> int:
         return max(0, min(self._window, call.window, self._frame_bytes))
 
-    async def wait_for_window(self, closed: "asyncio.Future[Any]") -> None:
+    async def wait_for_room(self, closed: "asyncio.Future[Any]") -> None:
+        """Wait until a window or the send buffer has more room, or `closed` is done."""
         await asyncio.wait((self._window_updated, closed), return_when=asyncio.FIRST_COMPLETED)
 
     def send_data(self, call: Call, data: memoryview) -> None:

@@ -25,6 +25,8 @@ class MessageStream(Protocol):
 
     async def write(self, message: bytes, head: bytes = b"") -> None: ...
 
+    async def drain(self) -> None: ...
+
 
 def messages_of(call: Any) -> MessageStream:
     """Return the messages of a gRPC call, given its call object or its servicer context."""
@@ -50,6 +52,9 @@ class AwaitedMessages:
 
     async def write(self, message: bytes, head: bytes = b"") -> None:
         await self._call.write(head + message)
+
+    async def drain(self) -> None:
+        """Return at once, because `write` has already waited."""
 
 
 class _Marker(Exception):
@@ -109,6 +114,10 @@ class UpgradableStream:
                 await self._outgoing.write(message, head)
         finally:
             self._writes -= 1
+
+    async def drain(self) -> None:
+        await self._grpc.drain()
+        await self._outgoing.drain()
 
     async def upgrade(self) -> None:
         """Send the marker, unless that has happened. The direct connection must be established."""

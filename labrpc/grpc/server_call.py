@@ -113,10 +113,10 @@ class ServerCall:
 
     async def write(self, response: Any, head: bytes = b"") -> None:
         """Send a response, and wait until flow control has accepted it."""
-        await self._wait_sent()
+        await self.drain()
         serialize = self._handler.response_serializer
         self.send(response if serialize is None else serialize(response), head)
-        await self._wait_sent()
+        await self.drain()
 
     async def abort(
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
@@ -176,7 +176,7 @@ class ServerCall:
         if self._sent is not None:
             self._sent.set()
 
-    async def _wait_sent(self) -> None:
+    async def drain(self) -> None:
         """Wait until no message is being sent, or raise `ConnectionResetError`."""
         while self._is_sending:
             sent = self._sent = self._sent or asyncio.Event()

@@ -105,6 +105,14 @@ class ServerStream:
         """Wait until all queued responses are written or the connection is lost."""
         await self._written.wait()
 
+    async def drain(self) -> None:
+        """Like `wait_flushed`, but also wait for flow control, so that the stream can be closed."""
+        await self.wait_flushed()
+        try:
+            await self._messages.drain()
+        except DISCONNECT_ERRORS:
+            return  # the reader also sees that the connection is lost
+
     def _dispatch(self, request: wire.Request) -> None:
         method, body = request.method, request.body  # each access makes a copy
         handler = self._handlers.get(method) or self._peer_handlers.get(method)
@@ -211,7 +219,7 @@ class ServerStream:
                 self._messages.send(*self._pop_batch())
             else:
                 self._wakeup.set()
-        if not self._responses:
+        if not self._responses and not self._wakeup.is_set():
             self._written.set()
 
     async def _write_loop(self) -> None:

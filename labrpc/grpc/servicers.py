@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
@@ -116,7 +117,7 @@ class WireServices:
 
     async def close(self, grace: float) -> None:
         """Flush the responses that are ready, then close every stream gracefully."""
-        waiting = [exchange.wait_flushed() for exchange in self._exchanges]
+        waiting = [exchange.drain() for exchange in self._exchanges]
         try:
             async with asyncio.timeout(grace):
                 await asyncio.gather(*waiting)
@@ -202,7 +203,7 @@ class WireServices:
             if offer is not None:
                 hello.direct_port, hello.direct_key = offer.number, offer.key
             if port is not None and peer.upgrade:
-                messages = stack.enter_context(self._upgradable(messages, offer))
+                messages = stack.enter_context(self._upgradable(messages, offer, peer.target))
             elif offer is not None:
                 stack.callback(offer.close)
             await context.write(wrap(hello).SerializeToString())
@@ -211,11 +212,14 @@ class WireServices:
             yield messages
 
     @contextmanager
-    def _upgradable(self, grpc: MessageStream, offer: Offer | None) -> Iterator[MessageStream]:
+    def _upgradable(
+        self, grpc: MessageStream, offer: Offer | None, dialed: str
+    ) -> Iterator[MessageStream]:
         """Yield a stream that moves to the offered connection, and close the offer afterward."""
         loop = asyncio.get_running_loop()
         stream = UpgradableStream(grpc, loop.create_future() if offer is None else offer.accepted)
-        self._upgrades[stream] = loop.time()
+        # Another address, such as a load balancer's, is not meant to lead to the direct port.
+        self._upgrades[stream] = loop.time() if dialed == self.address else math.inf
         with ExitStack() as stack, ExitStack() as offered:
             stack.callback(self._upgrades.pop, stream)
             if offer is not None:

@@ -39,23 +39,25 @@ class StreamSlots:
     def __init__(self, in_flight: PortInFlight) -> None:
         self._in_flight = in_flight
         self._first: dict[str, StreamSlot] = {}  # by the remote address of the gRPC connection
-        self._additional: dict[StreamSlot, None] = {}  # oldest first
+        self._additional: dict[StreamSlot, str] = {}  # oldest first, with the remote address
+        in_flight.connections.evict = self._evict_connection
 
     @asynccontextmanager
     async def acquire(self, hello: wire.Hello, remote: str) -> AsyncIterator[StreamSlot]:
         """Hold a slot for a stream during the block, or raise `Refused` if none is free."""
         slot, sender = StreamSlot(), hello.sender
         # Clients of version 0.5.0 do not mark their additional streams.
-        is_additional = hello.additional or (hello.direct and remote in self._first)
+        is_unmarked = hello.direct and not hello.upgrade and remote in self._first
         try:
-            if sender == CLIENT and is_additional:
-                if self._in_flight.client_utilization >= ADDITIONAL_UTILIZATION_MAX:
+            if sender == CLIENT and (hello.additional or is_unmarked):
+                used = self._in_flight.client_utilization, self._in_flight.connections.utilization
+                if max(used) >= ADDITIONAL_UTILIZATION_MAX:
                     raise Refused(
                         "RESOURCE_EXHAUSTED",
                         "this node is close to its connection limit and accepts only one stream "
                         "from each client; use the stream that is already open",
                     )
-                self._additional[slot] = None
+                self._additional[slot] = remote
             elif sender == CLIENT:
                 self._first.setdefault(remote, slot)
                 await self._evict_additional()
@@ -66,6 +68,15 @@ class StreamSlots:
             if self._first.get(remote) is slot:
                 del self._first[remote]
             slot.is_free.set()
+
+    def _evict_connection(self) -> bool:
+        """Evict an additional stream that has a gRPC connection to itself, if there is one."""
+        for slot, remote in self._additional.items():
+            if slot.reader is not None and remote not in self._first:
+                del self._additional[slot]
+                slot.reader.cancel()
+                return True
+        return False
 
     async def _evict_additional(self) -> None:
         """Evict additional streams until another client fits. Their calls are retried."""

@@ -12,7 +12,7 @@ from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.direct import NoDirectWay
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.limits import BODY_BYTES_MAX
+from labrpc.limits import BODY_BYTES_MAX, CLIENT, PortLimits
 from tests.labrpc.test_grpc_services import Shelf
 from tests.support.certs import Authority, tls
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, Gate, Wire, client, echo, run, until
@@ -153,5 +153,25 @@ def test_a_blocked_direct_port_is_tried_again_later(monkeypatch: pytest.MonkeyPa
             pool.trim()
 
             assert type(await borrow(me, peer.address)) is BlockingConnection
+
+    run(scenario())
+
+
+def test_it_gives_way_to_a_caller_of_the_typed_service_at_the_connection_limit() -> None:
+    async def scenario() -> None:
+        async with node(limits=PortLimits(connections_max=3)) as peer:
+            me, connections = GrpcTransport(CLUSTER, CLIENT), peer.server.in_flight.connections
+            await me.call(peer.address, "echo", b"", timeout=SOON)
+            pooled = await borrow(me, peer.address)
+            await until(lambda: peer.server.in_flight.clients == 2)
+
+            connections.begin("ipv4:192.0.2.1:1", is_client=True)
+            connections.begin("ipv4:192.0.2.1:2", is_client=True)
+
+            await until(lambda: not pooled.keep_alive())
+            with pytest.raises(Refused, match="limit of 3 clients"):
+                connections.begin("ipv4:192.0.2.1:3", is_client=True)
+            assert await me.call(peer.address, "echo", b"abc", timeout=SOON) == b"abc"
+            await me.close()
 
     run(scenario())

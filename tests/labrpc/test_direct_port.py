@@ -601,3 +601,21 @@ def test_only_repeatedly_missed_offers_cause_a_warning(
             assert port.warning(0) == ""
 
     run(scenario())
+
+
+def test_an_offer_through_a_load_balancer_leaves_the_fixed_port_closed() -> None:
+    """Such offers are never accepted, and would make the port rest while clients need it."""
+
+    async def scenario() -> None:
+        base = free_base_port(1)
+        port = DirectPort(None, offset=4)
+        await port.open(HOST, base)
+
+        offer = await port.offer(f"balancer.test:{base}")
+
+        assert offer.number != base + 4
+        assert port._fixed is None
+        offer.close()
+        await port.close()
+
+    run(scenario())

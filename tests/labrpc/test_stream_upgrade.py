@@ -6,14 +6,14 @@ from random import Random
 
 import pytest
 
-from labrpc.grpc import dialer, servicers
-from labrpc.grpc.direct import DirectConnection, connect
+from labrpc.grpc import diagnosis, dialer, servicers
+from labrpc.grpc.direct import DirectConnection, NoDirectWay, connect
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.message_stream import AwaitedMessages, UpgradableStream
 from labrpc.grpc.transport import GrpcTransport
 from tests.labrpc.test_grpc_services import Shelf
 from tests.support.seeds import some
-from tests.support.wire import CLUSTER, LOOPBACK, SOON, client, echo, run, until
+from tests.support.wire import CLUSTER, LOOPBACK, SOON, Gate, Wire, client, echo, run, until
 
 pytestmark = pytest.mark.retryable
 
@@ -143,8 +143,10 @@ def firewall(monkeypatch: pytest.MonkeyPatch) -> Firewall:
 
 
 @asynccontextmanager
-async def node(*, is_batching: bool = True):
-    transport = GrpcTransport(CLUSTER, "n1", address=LOOPBACK, close_grace_seconds=0.2)
+async def node(*, is_batching: bool = True, close_grace_seconds: float = 0.2):
+    transport = GrpcTransport(
+        CLUSTER, "n1", address=LOOPBACK, close_grace_seconds=close_grace_seconds
+    )
     transport.serve("echo", echo)
     if is_batching:
         transport.serve_kv(Shelf())
@@ -230,5 +232,67 @@ def test_a_stream_that_has_moved_is_not_reported(monkeypatch: pytest.MonkeyPatch
 
             await until(lambda: not wire.fallback_streams)
             assert len(wire._upgrades) == 1
+
+    run(scenario())
+
+
+def test_a_caller_that_came_through_a_proxy_is_not_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(servicers, "UPGRADE_SECONDS", 0)
+
+    async def scenario() -> None:
+        async with node() as peer, Wire(peer.address) as proxy, client() as me:
+            await me.call(proxy.address, "echo", b"", timeout=SOON)
+
+            assert peer.server.fallback_streams == 0
+
+    run(scenario())
+
+
+def test_retrying_a_blocked_direct_port_loses_no_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts = []
+
+    async def refused(*values: object) -> DirectConnection:
+        attempts.append(values)
+        raise NoDirectWay("Connection refused")
+
+    monkeypatch.setattr(dialer, "connect", refused)
+    monkeypatch.setattr(dialer, "FALLBACK_SECONDS", 0)
+    monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.02)
+
+    async def scenario() -> None:
+        sent, got = [], []
+        async with node() as peer, node() as me:
+            peer.listen(got.append)
+            channel = me.channel(peer.address)
+            while len(attempts) < 5:
+                sent.append(b"%d" % len(sent))
+                assert channel.send(sent[-1])
+                await asyncio.sleep(0.0005)
+
+            await until(lambda: got[-1] == sent[-1])
+            assert got == sent
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_a_node_that_stops_gracefully_finishes_sending_over_grpc(firewall: Firewall) -> None:
+    """gRPC discards a message that flow control still holds back when the stream ends."""
+    body = bytes(3_000_000)
+
+    async def scenario() -> None:
+        for _ in range(8):
+            gate = Gate()
+            async with node(close_grace_seconds=SOON) as peer, client(calls_only=True) as me:
+                peer.serve("hold", gate)
+                calls = [me.call(peer.address, "hold", body, timeout=SOON) for _ in range(2)]
+                replies = asyncio.gather(*calls)
+                await until(lambda gate=gate: gate.begun == 2)
+                asyncio.get_running_loop().call_soon(gate.open.set)
+                await peer.close()
+
+                assert await replies == [body, body]
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""Scorecard rows for the fixed ports of direct connections, which a node only borrows."""
+"""Scorecard rows for direct connections: their borrowed ports, and the move of a stream."""
 
 from collections.abc import Iterator
 
@@ -7,6 +7,8 @@ from tests.scorecard.trials import Row, tests
 
 TESTS = "tests/labrpc/test_direct_port.py::"
 PORT = "labrpc.grpc.direct_port"
+STREAM = "labrpc.grpc.message_stream"
+MOVE = "tests/labrpc/test_stream_upgrade.py::test_the_move_neither_loses_nor_reorders_a_message"
 
 _ROWS = (
     (
@@ -30,8 +32,20 @@ _ROWS = (
         Edit(PORT, "not self._holds and self._fixed is not None", "self._fixed is not None"),
     ),
 )  # fmt: skip
+_MOVE_ROWS = (
+    (
+        "O05", "a message overtakes a write that waits for the move to a direct connection",
+        Edit(STREAM, "not self._writes and ", ""),
+    ),
+    (
+        "O06", "a stream moves without marking the end of its gRPC messages",
+        Edit(STREAM, 'await self._grpc.write(b"")', "pass"),
+    ),
+)  # fmt: skip
 
 
 def rows() -> Iterator[Row]:
     for id_, what, test, edit in _ROWS:
         yield Row(id_, what, edit, ("test",), tests(TESTS + test))
+    for id_, what, edit in _MOVE_ROWS:
+        yield Row(id_, what, edit, ("test",), tests(MOVE))
