@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import shardkv
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
@@ -23,9 +24,11 @@ from shardkv.types import Row
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxied_cluster import through_proxies
 from tests.support.proxy import Links
+from tests.support.versions import RELEASES, version_of
 
 KEY = b"counter"
 CYCLES = 3
+LEASED = "shardkv_raft_leased_reads_total"
 
 
 class Search:
@@ -78,11 +81,12 @@ class Search:
                 await self._has_read.wait()
 
 
-def leased_reads(cluster: Cluster, name: str) -> float:
+def metric(cluster: Cluster, name: str, family: str, label: str = "") -> float:
+    """Return the sum of a node's samples of a metric whose labels match a pattern."""
     host, _, port = cluster.nodes[name].client.rpartition(":")
     with urllib.request.urlopen(f"http://{host}:{int(port) + 2}/metrics", timeout=10) as reply:
         text = reply.read().decode()
-    return sum(map(float, re.findall(r"^shardkv_raft_leased_reads_total\S* (\S+)", text, re.M)))
+    return sum(map(float, re.findall(rf"^{family}{{.*(?:{label}).*}} (\S+)$", text, re.M)))
 
 
 async def depose(cluster: Cluster, eyes: StatusPoller, links: Links, search: Search) -> None:
@@ -137,7 +141,7 @@ def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) 
                     await depose(cluster, eyes, links, search)
                 for task in tasks:
                     task.cancel()
-            leased = [await asyncio.to_thread(leased_reads, cluster, n) for n in cluster.nodes]
+            leased = [await asyncio.to_thread(metric, cluster, n, LEASED) for n in cluster.nodes]
         assert search.stale == []
         assert sum(leased) > sum(search.served.values()) / 2
         print(f"{sum(search.served.values())} reads checked; {sum(leased):.0f} gets were leased")
@@ -145,3 +149,20 @@ def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) 
     settings = {"SHARDKV_HEAL": "false", "SHARDKV_READ_LEASES": "true"}
     with running(tmp_path, settings=settings) as cluster:
         run(scenario(cluster), 240)
+
+
+@pytest.mark.release
+def test_older_followers_grant_nothing_and_drop_no_frame(tmp_path: Path) -> None:
+    old_program = version_of(RELEASES["0.5.0"], tmp_path / "old")
+    with running(tmp_path / "cluster", settings={"PYTHONPATH": old_program[-1]}) as cluster:
+        cluster.settings = {"SHARDKV_READ_LEASES": "true"}
+        for name, has_quorum in (("n1", False), ("n2", True)):
+            cluster.kill(name)
+            cluster.restart(name)
+            cluster.wait_until_healthy()
+            assert cluster.cli("ctl", "transfer", "1", "n1").status == 0
+            with shardkv.connect(cluster.endpoints) as kv:
+                kv.put(KEY, name)
+                assert {kv.get(KEY) for _ in range(300)} == {name.encode()}
+            assert (metric(cluster, "n1", LEASED) > 0) == has_quorum
+        assert metric(cluster, "n3", "shardkv_raft_messages_dropped_total", "kind|malformed") == 0
