@@ -1660,8 +1660,13 @@ class Clerk:
             await self._operations.network.view(True, False)
 
     async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
-        """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`."""
+        """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`.
+
+        This is the read on which the store's own decisions rest, so it never relies on a read
+        lease, and thus on clocks: a leader confirms every read in a session with a quorum.
+        """
         pending = Pending(self._loop.create_future(), encode_key(key))
+        pending.read_session = ReadSession(self._cluster)
         row: Row = await self._operations.run(pending, timeout)
         return row
 

@@ -45,7 +45,6 @@ class KeyStore(TransactionStore, Protocol):
 
     rng: Random
 
-    async def row_of(self, key: bytes, timeout: Timeout = ...) -> Row: ...
     async def is_internal(self, key: bytes, value: bytes) -> bool: ...
     async def put(
         self, key: Data, value: Data, *,

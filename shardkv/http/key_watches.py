@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
+from shardkv.client.clerk import reject_file_head
 from shardkv.client.watches import Watch, split_changes
 from shardkv.coordination import Change
 from shardkv.errors import Closed, ShardKVError
@@ -97,11 +98,11 @@ class KeyWatches:
         until = asyncio.get_running_loop().time() + seconds
         self._acquire_slot()
         try:
-            row = await clerk.get_row(key, timeout=timeout)
+            row = reject_file_head(key, await clerk.row_of(key, timeout))
             if condition.ends_long_poll(row.version):
                 return row
             async with clerk.watch(key=key, timeout=timeout) as watch:
-                row = await clerk.get_row(key, timeout=timeout)
+                row = reject_file_head(key, await clerk.row_of(key, timeout))
                 while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):

@@ -30,14 +30,13 @@ from typing import Final, NamedTuple
 from raft.disk.range_heads import first_rows
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.files import references_file
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.limits import MIB, TTL_SECONDS_MAX
 from shardkv.protocol.files import RECORDS, Record, chunk_key, decode_record, record_key
 from shardkv.server.group import GroupServer
 from shardkv.server.leader_task import LeaderTask
 from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row
-from shardkv.types import Answer, Row, Version
+from shardkv.types import Answer, Version
 
 log = logging.getLogger("shardkv.files")
 
@@ -101,15 +100,6 @@ async def _yield_to_clients(started: float) -> None:
     took = asyncio.get_running_loop().time() - started
     if took > SLOW_SEARCH_SECONDS:
         await asyncio.sleep(took)
-
-
-async def is_referenced(clerk: Clerk, key: bytes, file: str) -> bool:
-    """Return whether the head at `key` references the file, as confirmed by a quorum.
-
-    A plain get may rely on a read lease, and a wrong clock must not be able to delete a file.
-    """
-    value, version, _ = await clerk.start_get(key)
-    return references_file(Row(value, version), file)
 
 
 class FileGarbageCollector:
@@ -215,7 +205,7 @@ class FileGarbageCollector:
             )
         except VersionMismatch:
             return
-        if await is_referenced(clerk, record.key, file):  # c3
+        if await clerk.files.names(record.key, file, None):  # c3
             return
         await self._continue_delete(file, record.chunks, _DeleteProgress(touched))
 

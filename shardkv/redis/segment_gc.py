@@ -187,11 +187,8 @@ async def _unreferenced_keys(
 
 
 async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
-    """Return the collection at a key, or None if the key holds none.
-
-    Unlike a plain get, this read never relies on a read lease, so a wrong clock cannot lose data.
-    """
-    value = decode_value((await kv.start_get(name)).value or b"") if name else None
+    """Return the collection at a key, or None if the key holds none."""
+    value = decode_value((await kv.row_of(name)).value or b"") if name else None
     return value if isinstance(value, Value) else None
 
 

@@ -18,6 +18,9 @@ from raft.core.messages import (
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LeaseGrant,
+    LeaseRelease,
+    LeaseRequest,
     ReadReply,
     ReadRequest,
     RequestVote,
@@ -229,6 +232,9 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
     SnapshotChunk(R1, R2, Term(5), 77, 3, META, b"rows", True),
     ChunkReply(R1, R2, 77, 4),
     HeartbeatReply(R1, R2, Term(5), 17, Index(9), read_context=b"question"),
+    LeaseRequest(R1, R2, Term(5), 1_234_567),
+    LeaseGrant(R1, R2, Term(5), 1_234_567),
+    LeaseRelease(R1, R2, Term(5), 1_234_567),
 )
 OVER_GROUPS = get_args(store.Transaction)
 TRANSACTION = store.TransactionId(ShardId(3), SessionId(8), 5)

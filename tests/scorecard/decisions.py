@@ -86,7 +86,7 @@ _ROWS = (
         "W10", "the collector does not recheck a newly committed file", CLEANER,
         Edit(
             "shardkv.node.file_gc",
-            "if await is_referenced(clerk, record.key, file):  # c3",
+            "if await clerk.files.names(record.key, file, None):  # c3",
             "if False:",
         ),
     ),

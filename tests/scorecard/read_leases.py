@@ -126,16 +126,16 @@ _ROWS = (
         Edit("shardkv.server.group", "_uses_leases and len(operations) == 1", "_uses_leases"),
     ),
     (
-        "A62", "the file collector relies on the lease", USERS + "[file_gc]",
-        Edit(
-            "shardkv.node.file_gc",
-            "value, version, _ = await clerk.start_get(key)",
-            "value, version = await clerk.row_of(key)",
-        ),
+        "A62", "the store's own reads rely on the lease", USERS + "[file_gc]",
+        Edit("shardkv.server.group", " and not frame.marks", ""),
     ),
     (
-        "A63", "the segment collector relies on the lease", USERS + "[segment_gc]",
-        Edit("shardkv.redis.segment_gc", "kv.start_get(name)", "kv.row_of(name)"),
+        "A63", "a snapshot across groups relies on the lease", USERS + "[locked_snapshot]",
+        Edit(
+            "shardkv.client.txn.snapshots",
+            "clerk.row_of(key, retry_policy.remaining)",
+            "clerk.get_row(key)",
+        ),
     ),
     (
         "A64", "the lease clock stops while the machine is suspended",

@@ -9,8 +9,9 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.core.leases import LeaseOptions, VoteHold
 from shardkv.client.clerk import Clerk
-from shardkv.node import file_gc
+from shardkv.client.txn import snapshots
 from shardkv.redis import segment_gc
+from simulator import read_leases
 from simulator.cluster import SimCluster
 from simulator.read_leases import READ_LEASES
 from simulator.scenario import Played, ScenarioConfig, play
@@ -37,7 +38,10 @@ READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
     "spread": (lambda kv: asyncio.gather(*[kv.get("a", consistency="spread") for _ in "abc"]), 0),
     "list": (list_all, 0),
     "lock": (lock_once, 0),
-    "file_gc": (lambda kv: file_gc.is_referenced(kv, b"a", "0" * 32), 0),
+    "session": (lambda kv: kv.get("a", session=kv.session()), 0),
+    "row_of": (lambda kv: kv.row_of(b"a"), 0),
+    "locked_snapshot": (lambda kv: snapshots._read_all(kv, [b"a"], kv.retry_policy(None)), 0),
+    "file_gc": (lambda kv: kv.files.names(b"a", "0" * 32, None), 0),
     "segment_gc": (lambda kv: segment_gc._value_at(kv, b"a"), 0),
 }
 
@@ -88,3 +92,15 @@ def test_simulator_detects_followers_that_ignore_their_hold(
     with pytest.raises(Played, match="R19"):
         for seed in range(1, 20):
             play(seed, config)
+
+
+@pytest.mark.parametrize("seed", some(range(1, 4)))
+def test_invariants_hold_with_the_startup_hold_of_nodes_that_use_no_leases(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A real node withholds its vote after a restart even by default, unlike a simulated one."""
+    monkeypatch.setattr(read_leases, "ENABLED_RATE", 0.0)
+
+    outcome, _ = play(seed, SHORT)
+
+    assert not outcome.probes.get("read confirmed by a lease")

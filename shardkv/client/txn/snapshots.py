@@ -90,10 +90,7 @@ async def snapshot(
         deadline = loop.time() + retry_policy.remaining
         result = await read_in_one_frame(network, routing, keys, deadline)
         if isinstance(result, list):
-            for key, row in zip(keys, result, strict=True):
-                if is_head(row.value):
-                    raise IsAFile(key)
-            return result
+            return _reject_file_heads(keys, result)
         rows = await _read_all(clerk, keys, retry_policy)
         if len(keys) == 1:
             return rows
@@ -109,6 +106,13 @@ async def snapshot(
         await asyncio.sleep(retry_policy.next_backoff())
 
 
+def _reject_file_heads(keys: Sequence[bytes], rows: list[Row]) -> list[Row]:
+    for key, row in zip(keys, rows, strict=True):
+        if is_head(row.value):
+            raise IsAFile(key)
+    return rows
+
+
 async def _read_all(
     clerk: TransactionStore, keys: Sequence[bytes], retry_policy: RetryPolicy
 ) -> list[Row]:
@@ -116,9 +120,8 @@ async def _read_all(
     found: list[Row] = []
     for at in range(0, len(keys), CONCURRENT_READS):
         batch = keys[at : at + CONCURRENT_READS]
-        found += await asyncio.gather(
-            *[clerk.get_row(key, timeout=retry_policy.remaining) for key in batch]
-        )
+        rows = await asyncio.gather(*[clerk.row_of(key, retry_policy.remaining) for key in batch])
+        found += _reject_file_heads(batch, rows)
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
             raise InvalidArgument(
