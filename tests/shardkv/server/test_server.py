@@ -31,8 +31,9 @@ def says(
     )
 
     async def main() -> TakeoverReply:
+        core = SimpleNamespace(uses_leases=False)
         server = GroupServer(
-            cast(Any, SimpleNamespace(attach=None, leader=SimpleNamespace(node="n1"))),
+            cast(Any, SimpleNamespace(attach=None, core=core, leader=SimpleNamespace(node="n1"))),
             cast(
                 Any,
                 SimpleNamespace(

@@ -50,7 +50,8 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
             done.set_result([group.apply(write)])
             return done
 
-        replica = SimpleNamespace(leader=None, store=SimpleNamespace(reader=group.rows), applied=0)
+        core, store = SimpleNamespace(uses_leases=False), SimpleNamespace(reader=group.rows)
+        replica = SimpleNamespace(core=core, leader=None, store=store, applied=0)
         rsm = SimpleNamespace(
             is_leader=True, notify_listeners=None, read=read, submit_frame=submit_frame,
             listen_to_clocks=lambda _: None,
