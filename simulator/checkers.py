@@ -24,6 +24,7 @@ decides. A violation fails the run immediately, through the event loop, and name
 - R17: A message carries a term that its sender has reached, and only the leader of a term sends
   appends in that term.
 - R18: A replica restarts with the state that it had made durable.
+- R19: While a leader holds a read lease, no leader of a later term has been elected.
 - B3: The data in flight to a follower stays within its flow control window.
 - L11: No follower is sent the same snapshot repeatedly.
 - H1: A replica stops only because of an injected fault.
