@@ -23,10 +23,10 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import count
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from labrpc.transport import Transport
 from raft.errors import RaftError
+from raft.types import GroupUuid
 from shardctrler.types import ShardId
 from shardkv.protocol.kv import Status
 from shardkv.protocol.replica_waits import (
@@ -87,7 +87,7 @@ class ReplicaWaitService:
         self._service = service
         self._write_quorum = write_quorum
         self._loop = asyncio.get_running_loop()
-        self._awaited: WeakKeyDictionary[GroupServer, AwaitedIndexes] = WeakKeyDictionary()
+        self._awaited: dict[tuple[int, GroupUuid], AwaitedIndexes] = {}
         transport.serve(WAIT_FOR_REPLICAS, self.handle)
 
     async def handle(self, body: bytes) -> bytes:
@@ -114,10 +114,11 @@ class ReplicaWaitService:
             return None
         index = replica.applied
         rejections = tuple(_check_ownership(server, shard) for shard in request.shards)
-        awaited = self._awaited.get(server)
+        group = request.gid, replica.record.uuid  # a recovered group has a new log
+        awaited = self._awaited.get(group)
         # A new leader relearns the match indexes, so the followers would all seem to lag.
         if awaited is None or awaited.term < term:
-            awaited = self._awaited[server] = AwaitedIndexes(term)
+            awaited = self._awaited[group] = AwaitedIndexes(term)
         awaited.add(self._loop.time(), index)
         polls = count()
         while replica.is_leader and replica.core.term == term:

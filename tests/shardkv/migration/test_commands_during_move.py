@@ -11,6 +11,7 @@ session and keys.
 import re
 from dataclasses import replace
 from itertools import count, product
+from pathlib import Path
 from typing import NamedTuple, get_args
 
 import pytest
@@ -23,7 +24,7 @@ from shardkv.protocol.commands import KEEP_TTL_MS, Addition, BatchWrite, Check, 
 from shardkv.protocol.files import chunk_key
 from shardkv.protocol.internal_keys import CLAIM
 from shardkv.protocol.redis_segments import TREE_HEAD
-from shardkv.statemachine import chunks, ownership, rows
+from shardkv.statemachine import chunks, ownership
 from shardkv.statemachine.idempotency import RETENTION_MS
 from shardkv.types import LOCKED, Code
 from tests.support.live_move import NUMBER, SHARDS, LiveMove
@@ -592,7 +593,9 @@ def test_cases_have_their_stated_results_and_change_every_kind_of_row():
         written |= {key[:1] for key in after if before.get(key) != after[key]}
         deleted |= {key[:1] for key in before if key not in after}
 
-    layout = rows.__doc__.partition("`s` u16 shard")[2].partition("`m` u16 shard")[0]
+    # A compiled module has no docstring.
+    source = (Path(__file__).parents[3] / "shardkv/statemachine/rows.py").read_text()
+    layout = source.partition("`s` u16 shard")[2].partition("`m` u16 shard")[0]
     kinds = {kind.encode() for kind in re.findall(r"`([a-rt-z])`", layout)}
     assert written == kinds, "the table in rows.py lists the kinds"
     assert kinds - deleted == {b"e", b"g", b"h", b"k", b"v"}, "only these rows are never deleted"
