@@ -369,7 +369,7 @@ BENCH ?=
 BENCH_ETCD ?= etcd
 
 # The pins also apply to the etcd client that the benchmark installs, so both clients use the same grpcio.
-bench: $(STAMP)  ## measure beside etcd, and regenerate docs/performance.md: about 11 minutes; needs wrk and etcd (or BENCH_ETCD=path)
+bench: $(STAMP)  ## measure beside etcd, and regenerate docs/performance.md: about 30 minutes; needs wrk and etcd (or BENCH_ETCD=path)
 	BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench $(BENCH)
 
 clean:  ## remove build artifacts; keeps ./data

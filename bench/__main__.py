@@ -1,6 +1,6 @@
 """Measure shardkv beside etcd under the loads that services generate.
 
-With no options, this measures every row in about 11 minutes, stores the results in bench/results,
+With no options, this measures every row in about 30 minutes, stores the results in bench/results,
 and regenerates docs/performance.md and the README's table. With any option, the results go to
 --out instead, unless you pass --publish.
 
@@ -30,6 +30,7 @@ from bench.stores import Etcd, Shardkv, make_certificates, require_programs
 
 FAILOVER: Final = "failover"
 ROWS: Final = (*clients.ROWS, FAILOVER)
+PUBLISHED_RUNS: Final = 3
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -64,7 +65,7 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, Any]]:
     )
     build = Build.of(options.venv or Path(sys.prefix), options.etcd)
     stores: list[type[Shardkv] | type[Etcd]] = [Shardkv] if options.no_etcd else [Shardkv, Etcd]
-    settings = {name: getattr(options, name) for name in ("rounds", "seconds", "kills")}
+    settings = {name: getattr(options, name) for name in ("runs", "rounds", "seconds", "kills")}
     common = {"about": about(settings) | build.about}
     etcd = {}
     if not options.no_etcd:
@@ -83,9 +84,11 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, Any]]:
                 build, stores, options.operations, options.rounds, options.seconds, tls
             )
             try:
-                for row in clients.measure(rows, plan, skip):
-                    found["rows"].append(row)
-                    print(headline.progress(row), flush=True)
+                for run in range(options.runs):
+                    names = [name for name in rows if not run or name in clients.HEADLINE_ROWS]
+                    for row in clients.measure(names, plan, skip):
+                        found["rows"].append(row)
+                        print(headline.progress(row), flush=True)
             finally:  # An error or Ctrl-C keeps the rows that are complete.
                 save(str(options.out.absolute() / "clients"), {}, **found)
         print("", *headline.tables(found), sep="\n")
@@ -106,6 +109,11 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--rows", nargs="+", choices=ROWS, default=ROWS, metavar="ROW", help=", ".join(ROWS))
     add("--operations", nargs="+", choices=clients.OPERATIONS, default=clients.OPERATIONS)
+    add(
+        "--runs",
+        type=_positive,
+        help=f"separate runs of the README's rows (default: {PUBLISHED_RUNS} to publish, else 1)",
+    )
     add("--rounds", type=_positive, default=4, help="measurements per row and store (default: 4)")
     add("--seconds", type=_positive, default=2, help="length of a measurement (default: 2)")
     add("--kills", type=_positive, default=5, help="leader kills per store (default: 5)")
@@ -122,6 +130,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     options.operations = [name for name in clients.OPERATIONS if name in options.operations]
     options.publish |= not arguments
+    options.runs = options.runs or (PUBLISHED_RUNS if options.publish else 1)
     loads = set(options.rows) - {FAILOVER}
     is_partial = loads and (loads != set(clients.ROWS) or len(options.operations) == 1)
     if options.publish and (is_partial or options.venv or options.no_etcd):

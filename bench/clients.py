@@ -6,13 +6,13 @@ back, in an order that reverses from round to round, and ratios are computed wit
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 from bench.builds import Build
 from bench.cpu_quota import QuotaUnavailable, cpu_quota
 from bench.generators.base import Generator, with_cpu
-from bench.generators.blocking import blocking
+from bench.generators.blocking import PACED_WARM_UP_SECONDS, blocking
 from bench.generators.grpc_calls import grpc
 from bench.generators.pipelined import pipelined
 from bench.generators.wrk import http
@@ -23,6 +23,12 @@ OPERATIONS: Final = ("put", "get")
 PEER_DELAY_MS: Final = 1
 ARRIVALS_PER_SECOND: Final = 200
 PACED_PROCESSES: Final = 8
+LOADED_PROCESSES: Final = 16
+"""The processes of the rows whose arrival rate is a share of the capacity."""
+CAPACITY_SECONDS: Final = 4
+OPEN_LOOP_STRETCH: Final = 3
+"""An open loop's rounds are this many times as long, so that p99 has enough samples."""
+DELAYED: Final = Network(peer_delay_seconds=PEER_DELAY_MS / 1000)
 
 
 class Row(NamedTuple):
@@ -40,6 +46,19 @@ class Row(NamedTuple):
     is_open_loop: bool = False
     """Whether requests arrive at a fixed rate, so that only their latency is of interest."""
     operations: Sequence[str] = OPERATIONS
+    capacity_share: float | None = None
+    """The arrival rate, as a share of the puts per second that shardkv reaches in a closed loop."""
+
+
+def _loaded(share: float) -> Row:
+    return Row(
+        f"{share:.0%} of capacity, {PEER_DELAY_MS} ms between nodes",
+        partial(blocking, processes=LOADED_PROCESSES),
+        network=DELAYED,
+        is_open_loop=True,
+        operations=("put",),
+        capacity_share=share,
+    )
 
 
 _PROCESSES_32: Final = partial(blocking, processes=32)
@@ -69,9 +88,11 @@ ROWS: Final[Mapping[str, Row]] = {
     "delay": Row(
         f"{ARRIVALS_PER_SECOND} requests/s, {PEER_DELAY_MS} ms between nodes",
         partial(blocking, processes=PACED_PROCESSES, per_second=ARRIVALS_PER_SECOND),
-        network=Network(peer_delay_seconds=PEER_DELAY_MS / 1000),
+        network=DELAYED,
         is_open_loop=True,
     ),
+    "delay-40": _loaded(0.4),
+    "delay-70": _loaded(0.7),
     "p1-leases": Row(
         "1 process, `read_leases: true`",
         blocking,
@@ -81,11 +102,13 @@ ROWS: Final[Mapping[str, Row]] = {
     "delay-leases": Row(
         f"{ARRIVALS_PER_SECOND} requests/s, {PEER_DELAY_MS} ms between nodes, `read_leases: true`",
         partial(blocking, processes=PACED_PROCESSES, per_second=ARRIVALS_PER_SECOND),
-        network=Network(peer_delay_seconds=PEER_DELAY_MS / 1000, read_leases=True),
+        network=DELAYED._replace(read_leases=True),
         is_open_loop=True,
         operations=("get",),
     ),
 }
+HEADLINE_ROWS: Final = ("p1", "p32", "http32", "grpc32", "p32-indirect", "delay")
+"""The rows that the README shows. They are measured in several separate runs."""
 
 
 class Plan(NamedTuple):
@@ -117,6 +140,7 @@ def measure(
     together: dict[str, list[str]] = {}
     for name in names:
         together.setdefault(ROWS[name].protects or name, []).append(name)
+    capacity = cache(partial(_capacity, plan))
     for rows in together.values():
         operations = [one for one in plan.operations if one in ROWS[rows[0]].operations]
         if not operations:
@@ -124,7 +148,7 @@ def measure(
         with contextlib.ExitStack() as stack:
             try:
                 subjects = [
-                    stack.enter_context(_subject(row, store, plan))
+                    stack.enter_context(_subject(row, _paced(ROWS[row], capacity), store, plan))
                     for row in rows
                     for store in plan.stores
                 ]
@@ -136,9 +160,25 @@ def measure(
                 yield from _rounds(subjects, operation, plan._replace(operations=operations))
 
 
+def _capacity(plan: Plan) -> float:
+    """Measure the puts per second that shardkv reaches with a delay between its nodes."""
+    with _subject("capacity", _loaded(1), Shardkv, plan) as subject:
+        subject.generate("put", PACED_WARM_UP_SECONDS)
+        return subject.generate("put", CAPACITY_SECONDS).figures.per_second
+
+
+def _paced(row: Row, capacity: Callable[[], float]) -> Row:
+    """Set the arrival rate of a row that is defined by its share of the capacity."""
+    if row.capacity_share is None:
+        return row
+    rate = round(row.capacity_share * capacity())
+    return row._replace(generator=partial(blocking, processes=LOADED_PROCESSES, per_second=rate))
+
+
 @contextlib.contextmanager
-def _subject(name: str, store: type[Shardkv] | type[Etcd], plan: Plan) -> Iterator[_Subject]:
-    row = ROWS[name]
+def _subject(
+    name: str, row: Row, store: type[Shardkv] | type[Etcd], plan: Plan
+) -> Iterator[_Subject]:
     with (
         cpu_quota(row.node_cores, NODES) if row.node_cores else contextlib.nullcontext() as quota,
         store.started(plan.build, plan.tls if row.protects else None, row.network) as cluster,
@@ -167,6 +207,8 @@ def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterato
 
 def _round(subject: _Subject, operation: str, seconds: int) -> dict[str, Any]:
     cluster = subject.cluster
+    if ROWS[subject.row].is_open_loop:
+        seconds *= OPEN_LOOP_STRETCH
     figures = with_cpu(cluster.pids, partial(subject.generate, operation, seconds))
     return {
         **figures,

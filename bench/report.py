@@ -32,7 +32,7 @@ RUNNING: Final = """\
 ## Running the benchmarks
 
     sudo apt-get install etcd-server wrk openssl
-    make bench                                  # about 11 minutes; rewrites this page and README
+    make bench                                  # about 30 minutes; rewrites this page and README
     make bench BENCH_ETCD=build/etcd/usr/bin/etcd
     make bench BENCH='--rows p32 http32 --rounds 2 --seconds 5'
     make bench BENCH='--venv .venv/fast'        # the compiled build, or any other virtualenv

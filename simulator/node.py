@@ -300,6 +300,7 @@ class SimNode:
             new_machine=cluster.new_machine,
             services=NodeServices(
                 has_disk_space=lambda: space.has_disk_space,
+                group_commit_min=2,  # so that a few clients exercise group commit
                 now=lambda: self._loop.time() + self.clock_offset,
                 write_quorum=cluster.write_quorum,
             ),

@@ -3,11 +3,20 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from bench.clients import ARRIVALS_PER_SECOND, OPERATIONS, PACED_PROCESSES, PEER_DELAY_MS, ROWS
+from bench.clients import (
+    ARRIVALS_PER_SECOND,
+    HEADLINE_ROWS,
+    LOADED_PROCESSES,
+    OPEN_LOOP_STRETCH,
+    OPERATIONS,
+    PACED_PROCESSES,
+    PEER_DELAY_MS,
+    ROWS,
+)
 from bench.cpu_quota import PERIOD_US
 from bench.failover import ETCD_TIMEOUT_SECONDS
 from bench.measuring import median
-from bench.pages.tables import Found, Section, build, ratio, spread, table
+from bench.pages.tables import Found, Section, build, ratio, span, spread, table
 from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
 
 TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
@@ -15,6 +24,10 @@ BUSY_CORES: Final = 0.8
 """A single-threaded load generator that uses more of a core than this may limit the rate."""
 SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
 PERCENTILES: Final = {"p50_ms": "p50", "p99_ms": "p99"}
+_MORE_CORES: Final = (
+    "Expect etcd to gain on machines with more cores: an etcd node can use them all, while a "
+    "shardkv node uses little more than one."
+)
 
 Rounds = Sequence[Mapping[str, Any]]
 
@@ -33,9 +46,11 @@ def clients(found: Found) -> Section:
         "Each row starts new clusters and warms them up, so that opening connections and sessions "
         "is not measured. It then measures "
         f"the stores alternately, in {options['rounds']} rounds of {options['seconds']} s each. "
-        "Figures are medians over the rounds. The ratio is shardkv's rate divided by etcd's in the "
-        "same round, with the lowest and highest in brackets. CPU is the CPU time per operation of "
-        "all three servers, followed in parentheses by that of the clients.\n"
+        f"The rows that the README shows are measured in {options['runs']} separate runs, minutes "
+        "apart and on new clusters. Figures are medians over all rounds. The ratio is shardkv's "
+        "rate divided by etcd's in the same round, with the lowest and highest in brackets. CPU is "
+        "the CPU time per operation of all three servers, followed in parentheses by that of the "
+        "clients.\n"
     )
     yield from tables(found)
     for problem in problems(found):
@@ -138,25 +153,29 @@ def outage_table(found: Found) -> str:
 
 def readme(loads: Found, outages: Found) -> Section:
     """Yield the generated part of the README's section on speed."""
-    rows = _by_name(loads)
+    runs = _runs(loads)
     yield (
         f"Three nodes and their clients share {loads['about']['cores']} cores, and every write is "
         f"synced to disk. These figures are for {build(loads['about'])}, beside etcd "
-        f"{loads[ETCD]} in the same run:\n"
+        f"{loads[ETCD]}. Each range spans {loads['about']['options']['runs']} separate runs:\n"
     )
     lines = []
-    for name in dict.fromkeys(name for name, _ in rows if not ROWS[name].is_open_loop):
+    for name in (name for name in HEADLINE_ROWS if not ROWS[name].is_open_loop):
         cells = [ROWS[name].title]
-        for row in (rows.get((name, operation)) for operation in OPERATIONS):
-            if row is None:
-                cells += ["", ""]
-                continue
-            cells += [_rate(row[OURS]), f"{median(_ratios(row[OURS], row[ETCD])):.1f}"]
+        for operation in OPERATIONS:
+            rates = [_median(run[OURS], "per_second") for run in runs[name, operation]]
+            ratios = [median(_ratios(run[OURS], run[ETCD])) for run in runs[name, operation]]
+            cells += [span([round(rate, -1) for rate in rates], ",.0f"), span(ratios, ".1f")]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
-    if latencies := _latency_table(loads):
-        yield latencies
-    yield etcd_wins(loads)
+    p50, p99 = (
+        span([_median(run[OURS], q) / _median(run[ETCD], q) for run in runs["delay", "put"]], ".1f")
+        for q in PERCENTILES
+    )
+    yield (
+        f"At {ROWS['delay'].title}, a put takes {p50} times as long as on etcd at the median, and "
+        f"{p99} times at p99. {_MORE_CORES}\n"
+    )
     if loads["about"]["load_before"] > loads["about"]["cores"]:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
     if problems(loads):
@@ -182,11 +201,7 @@ def etcd_wins(found: Found) -> str:
             wins.setdefault(ROWS[name].title, []).extend(lost)
     listed = "; ".join(f"{title} ({', '.join(lost)})" for title, lost in wins.items())
     measured = f"**etcd is faster** with {listed}." if wins else "etcd won no row of this run."
-    return (
-        f"{measured} Expect etcd to gain on machines with more than this run's "
-        f"{found['about']['cores']} cores: an etcd node can use them all, while a shardkv node "
-        "uses little more than one.\n"
-    )
+    return f"{measured} {_MORE_CORES}\n"
 
 
 def progress(row: Mapping[str, Any]) -> str:
@@ -266,20 +281,31 @@ def _method(found: Found) -> Section:
             "adds its own scheduling delay. Client connections are not delayed. The load is an "
             f"open loop: {PACED_PROCESSES} blocking processes take turns to send "
             f"{ARRIVALS_PER_SECOND} evenly spaced requests per second. Latency counts from a "
-            "request's scheduled time, so it includes any wait behind a slow request.\n"
+            "request's scheduled time, so it includes any wait behind a slow request. "
+            f"These rounds are {OPEN_LOOP_STRETCH} times as long as the others.\n"
+        )
+    if any(ROWS[name].capacity_share for name in measured):
+        yield (
+            f"**Capacity** is the rate of puts that {LOADED_PROCESSES} processes reach on shardkv "
+            "in a closed loop, with the same delay. They then offer a share of that rate to both "
+            "stores. A store that completes fewer requests per second is overloaded, and its "
+            "latency grows for as long as the round lasts.\n"
         )
 
 
 def _latency_table(found: Found) -> str:
     """Tabulate the open-loop rows; return "" if there are none."""
     stores = (OURS, ETCD) if ETCD in found else (OURS,)
-    columns = [(store, figure) for store in stores for figure in PERCENTILES]
-    lines = [
-        (f"{ROWS[name].title}, {op}s", *(f"{_median(row[s], figure):.1f}" for s, figure in columns))
-        for (name, op), row in _by_name(found).items()
-        if ROWS[name].is_open_loop
-    ]
-    head = ("Load", *(f"{store} {PERCENTILES[figure]} ms" for store, figure in columns))
+    lines = []
+    for (name, operation), row in _by_name(found).items():
+        if ROWS[name].is_open_loop:
+            cells = [f"{ROWS[name].title}, {operation}s"]
+            for rounds in (row[store] for store in stores):
+                cells += [_rate(rounds), *(f"{_median(rounds, q):.1f}" for q in PERCENTILES)]
+            lines.append(cells)
+    head = ["Load"]
+    for store in stores:
+        head += [f"{store} ops/s", *(f"{label} ms" for label in PERCENTILES.values())]
     return table(head, lines) if lines else ""
 
 
@@ -287,10 +313,20 @@ def _median(rounds: Rounds, figure: str) -> float:
     return median(one[figure] for one in rounds)
 
 
+def _runs(found: Found) -> dict[tuple[str, str], list[Mapping[str, Rounds]]]:
+    """Index the results of the separate runs by row and operation, in the order of `ROWS`."""
+    runs: dict[tuple[str, str], list[Mapping[str, Rounds]]] = {}
+    for row in sorted(found["rows"], key=lambda row: list(ROWS).index(row["row"])):
+        runs.setdefault((row["row"], row["operation"]), []).append(row["stores"])
+    return runs
+
+
 def _by_name(found: Found) -> dict[tuple[str, str], Mapping[str, Rounds]]:
-    """Index the results by row and operation, in the order of `ROWS`."""
-    rows = sorted(found["rows"], key=lambda row: list(ROWS).index(row["row"]))
-    return {(row["row"], row["operation"]): row["stores"] for row in rows}
+    """Like `_runs`, but concatenate the rounds of all runs."""
+    return {
+        key: {store: [one for run in runs for one in run[store]] for store in runs[0]}
+        for key, runs in _runs(found).items()
+    }
 
 
 def _cells(stores: Mapping[str, Rounds]) -> Iterator[str]:
@@ -321,7 +357,7 @@ def _generator_load(found: Found) -> str:
 
 
 def _protection_table(found: Found) -> str:
-    rows = _by_name(found)
+    rows = {key: runs[0] for key, runs in _runs(found).items()}  # Only the first run has TLS.
     lines = []
     for (name, operation), stores in rows.items():
         if (plain := ROWS[name].protects) is not None:

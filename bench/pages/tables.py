@@ -28,6 +28,11 @@ def spread(values: Sequence[float]) -> str:
     return f"{median(values):.2f} [{min(values):.2f}, {max(values):.2f}]"
 
 
+def span(values: Sequence[float], spec: str) -> str:
+    """Format the minimum and maximum as a range, or as one figure if they look the same."""
+    return " to ".join(dict.fromkeys(format(value, spec) for value in (min(values), max(values))))
+
+
 def ratio(
     ours: Sequence[Mapping[str, Any]], theirs: Sequence[Mapping[str, Any]], name: str
 ) -> list[float]:

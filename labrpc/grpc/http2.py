@@ -136,7 +136,7 @@ class Call:
             assert self._http is not None
             if self.is_writable:
                 return
-            await self._http.wait_for_room(self._final_status)
+            await self._http.wait_for_capacity(self._final_status)
         raise asyncio.InvalidStateError("the stream is closed")
 
     # Callbacks from the connection
@@ -251,8 +251,8 @@ class _Http2(asyncio.Protocol):
     def sendable_bytes(self, call: Call) -> int:
         return max(0, min(self._window, call.window, self._frame_bytes))
 
-    async def wait_for_room(self, closed: "asyncio.Future[Any]") -> None:
-        """Wait until a window or the send buffer has more room, or `closed` is done."""
+    async def wait_for_capacity(self, closed: "asyncio.Future[Any]") -> None:
+        """Wait until a window or the send buffer has more capacity, or `closed` is done."""
         await asyncio.wait((self._window_updated, closed), return_when=asyncio.FIRST_COMPLETED)
 
     def send_data(self, call: Call, data: memoryview) -> None:

@@ -13,7 +13,7 @@ group that is slow or has no quorum, because its entries do not count as part of
 import asyncio
 from typing import Final, Protocol
 
-from raft.host.group_commit import GroupCommit
+from raft.host.group_commit import CONCURRENCY_MIN, GroupCommit
 from raft.host.sender import TIMER_SLACK_SECONDS
 
 BUSY_REQUESTS_MIN: Final = 6
@@ -29,9 +29,9 @@ class Group(Protocol):
 class Batcher:
     """Decides when the groups that share it propose their queued commands."""
 
-    def __init__(self) -> None:
+    def __init__(self, concurrency_min: int = CONCURRENCY_MIN) -> None:
         self._loop = asyncio.get_running_loop()
-        self._policy = GroupCommit()
+        self._policy = GroupCommit(concurrency_min)
         self._waiting: dict[Group, None] = {}  # an ordered set of the groups with queued requests
         self._queued = 0
         self._round: set[Group] = set()  # the groups whose entries of this round are in flight
@@ -40,17 +40,18 @@ class Batcher:
         self._release_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, group: Group, is_idle: bool) -> bool:
+    def add(self, group: Group, in_flight: int) -> bool:
         """Count a request that a group has queued, and return whether it is being held.
 
         Args:
-            is_idle: Whether none of the group's entries is in flight.
+            in_flight: The number of requests in the group's in-flight entries.
         """
         self._waiting[group] = None
         self._queued += 1
         if self._release_scheduled:
             return False
-        can_propose = is_idle and not (self._is_busy and self._round)
+        is_light = not in_flight or in_flight + self._queued < self._policy.concurrency_min
+        can_propose = is_light and not (self._is_busy and self._round)
         if can_propose and self._queued >= self._policy.expected:
             self.release_soon()
         elif self._timer is None:

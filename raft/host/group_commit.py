@@ -1,7 +1,8 @@
 """The group commit policy: how long a leader holds commands so that they share a log entry.
 
 An entry costs a message and an fsync on every node, however few commands it holds. Two rules let
-independent clients share that cost. Neither applies while only one client is writing:
+concurrent clients share that cost. Sharing pays only under load, so neither rule applies while
+fewer than `CONCURRENCY_MIN` requests are in flight or queued. Each is then proposed at once.
 
 1. While an entry of this leader is in flight, new requests wait for it to be applied.
 2. After that, they also wait briefly for the next requests of the clients that were just answered.
@@ -17,6 +18,12 @@ The policy affects only the time of a proposal, never its order or its outcome.
 from math import inf
 from typing import Final
 
+CONCURRENCY_MIN: Final = 4
+"""The number of concurrent requests from which the leader holds them.
+
+Concurrency is the arrival rate times the latency, so it rises as soon as CPU time or the disk
+becomes scarce, on any node of the group. The leader need not measure either.
+"""
 HOLD_SECONDS: Final = 0.01
 """The maximum wait under either rule. A round that takes longer, for example between regions,
 overlaps with the next one, and the second rule is then not used.
@@ -42,7 +49,8 @@ class GroupCommit:
         deadline: The latest time at which queued requests are proposed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, concurrency_min: int) -> None:
+        self.concurrency_min = concurrency_min
         self.expected = 0
         self.deadline = -inf
         self._success_threshold = 0.0  # queued requests that make the current wait a success
@@ -69,7 +77,7 @@ class GroupCommit:
         self._round_seconds += (seconds - self._round_seconds) / 8
         if self._suspended_rounds:
             self._suspended_rounds -= 1
-        elif queued + answered > 1:
+        elif queued + answered >= self.concurrency_min:
             self.expected = queued + answered
             self._success_threshold = queued + RETURN_FRACTION * answered
             self.deadline = now + min(RETURN_ROUNDS * self._round_seconds, HOLD_SECONDS)

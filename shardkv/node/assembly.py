@@ -147,7 +147,7 @@ class GroupServices:
         self.replica_waits = ReplicaWaitService(transport, self.service, services.write_quorum)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
-        self._batcher = Batcher()
+        self._batcher = Batcher(services.group_commit_min)
         self.shard_sizes = ShardSizes(self.service)
         self.usage = UsageService(transport, self.service, self.shard_sizes)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)

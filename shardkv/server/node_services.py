@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from raft.host.group_commit import CONCURRENCY_MIN
 from raft.host.tracing import EntryTracer
 from raft.types import GroupId
 from shardkv.protocol.kv import Frame
@@ -54,6 +55,8 @@ class NodeServices:
     """Returns whether the node has enough free disk space for client writes."""
     is_saturated: Callable[[], bool] = never
     """Returns whether the event loop has used nearly all the CPU time that it can get."""
+    group_commit_min: int = CONCURRENCY_MIN
+    """The number of concurrent requests from which a leader holds them for a group commit."""
     yield_cpu: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None

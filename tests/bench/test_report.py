@@ -9,7 +9,7 @@ import pytest
 from bench import report
 from bench.__main__ import parse
 from bench.builds import BenchmarkError
-from bench.clients import ROWS
+from bench.clients import HEADLINE_ROWS, ROWS
 from bench.failover import outage_seconds
 from bench.measuring import CpuWatch, quantile, save
 from bench.pages import features, headline
@@ -31,7 +31,7 @@ def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, 
         for row in ROWS
         for op in ROWS[row].operations
     ]
-    options = {"rounds": len(ours), "seconds": 2}
+    options = {"runs": 1, "rounds": len(ours), "seconds": 2}
     about = {"cores": 2, "version": "9.9.9", "compiled": False, "options": options}
     about["load_before"] = 0.0
     return {"about": about, "etcd": "3.5", "etcd_client": "aetcd 1.0", "rows": rows}
@@ -116,23 +116,25 @@ def test_the_loads_where_etcd_wins_are_named() -> None:
     )
 
 
-def test_a_row_without_puts_has_empty_cells_in_the_readme() -> None:
+def test_the_readme_gives_the_range_of_separate_runs() -> None:
     outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
+    found = result(rounds(900, 900, 10), rounds(300, 300, 300))
+    second = result(rounds(1200, p99_ms=5.0), rounds(600))
+    found["rows"] += [row for row in second["rows"] if row["row"] in HEADLINE_ROWS]
 
-    text = "\n".join(headline.readme(result(rounds(900), rounds(300)), outages))
+    readme, page = "\n".join(headline.readme(found, outages)), "\n".join(headline.clients(found))
 
-    assert f"| {ROWS['p1-leases'].title} |  |  | 900 | 3.0 |" in text
+    assert "| 32 processes | 900 to 1,200 | 2.0 to 3.0 | 900 to 1,200 | 2.0 to 3.0 |" in readme
+    assert "takes 1.0 times as long as on etcd at the median, and 1.0 to 2.5 times at p99" in readme
+    assert ROWS["p8"].title not in readme
+    assert "| 2.50 [0.03, 3.00] |" in page
 
 
 def test_an_open_loop_is_shown_with_latencies_and_without_a_ratio() -> None:
-    found = result(rounds(200, p50_ms=4.0, p99_ms=9.0), rounds(200))
-    outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
-    title = ROWS["delay"].title
+    text = "\n".join(headline.clients(result(rounds(200, p50_ms=4.0, p99_ms=9.0), rounds(150))))
 
-    for section in (headline.clients(found), headline.readme(found, outages)):
-        text = "\n".join(section)
-        assert f"| {title}, gets | 4.0 | 9.0 | 1.0 | 2.0 |" in text
-        assert f"| {title} | 200 |" not in text
+    assert f"| {ROWS['delay'].title}, gets | 200 | 4.0 | 9.0 | 150 | 1.0 | 2.0 |" in text
+    assert f"| {ROWS['delay'].title} | 200 |" not in text
 
 
 def test_the_method_describes_only_what_was_measured() -> None:

@@ -10,10 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from labrpc.errors import AddressInUse
-from labrpc.grpc import addresses, dialer, direct_port
+from labrpc.grpc import addresses, direct_port
 from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
 from labrpc.grpc.direct_port import DirectPort, Offer
 from labrpc.grpc.transport import GrpcTransport
@@ -22,7 +21,6 @@ from labrpc.transport import Address
 from tests.support.certs import Authority
 from tests.support.direct import HOST, PATIENCE, offered
 from tests.support.ports import free_base_port
-from tests.support.seeds import some
 from tests.support.wire import (
     CLUSTER,
     LOOPBACK,
@@ -37,25 +35,6 @@ from tests.support.wire import (
 pytestmark = pytest.mark.retryable
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
-
-
-@pytest.fixture(params=some([None, uvloop.new_event_loop]), ids=["asyncio", "uvloop"])
-def go(request: pytest.FixtureRequest) -> Run:
-    return lambda scenario: run(scenario, request.param)
-
-
-@pytest.fixture
-def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record the ports to which direct connections were made."""
-    ports: list[int] = []
-
-    async def counted(host: str, port: int, *more: Any, **options: Any) -> DirectConnection:
-        connection = await connect(host, port, *more, **options)
-        ports.append(port)
-        return connection
-
-    monkeypatch.setattr(dialer, "connect", counted)
-    return ports
 
 
 async def echo(body: bytes) -> bytes:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-import uvloop
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.grpc import diagnosis, dialer, direct
@@ -17,7 +16,6 @@ from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
 from labrpc.grpc.direct_port import DirectPort
 from labrpc.limits import MESSAGE_BYTES_MAX
 from tests.support.direct import HOST, pair
-from tests.support.seeds import some
 from tests.support.wire import (
     SOON,
     Fake,
@@ -32,25 +30,6 @@ from tests.support.wire import (
 pytestmark = pytest.mark.retryable
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
-
-
-@pytest.fixture(params=some([None, uvloop.new_event_loop]), ids=["asyncio", "uvloop"])
-def go(request: pytest.FixtureRequest) -> Run:
-    return lambda scenario: run(scenario, request.param)
-
-
-@pytest.fixture
-def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record the ports to which direct connections were made."""
-    ports: list[int] = []
-
-    async def counted(host: str, port: int, *more: Any, **options: Any) -> DirectConnection:
-        connection = await connect(host, port, *more, **options)
-        ports.append(port)
-        return connection
-
-    monkeypatch.setattr(dialer, "connect", counted)
-    return ports
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.host.batcher import Batcher
-from raft.host.group_commit import HOLD_SECONDS
+from raft.host.group_commit import CONCURRENCY_MIN, HOLD_SECONDS
 from raft.host.rsm import ReplicatedStateMachine
 from tests.raft.test_rsm import FakeReplica
 from tests.support.memory_rows import MemoryRows
@@ -81,24 +81,45 @@ def clients(count, pause):
     )
 
 
-def arrivals(per_second):
-    """Writes arrive at random, whether or not earlier ones have been answered."""
+def arrivals(per_second, evenly=False):
+    """Writes arrive whether or not earlier ones have been answered."""
 
     async def load(write, until):
         rng, writes = Random(1), []
         while asyncio.get_running_loop().time() < until:
-            await asyncio.sleep(rng.expovariate(per_second))
+            await asyncio.sleep(1 / per_second if evenly else rng.expovariate(per_second))
             writes.append(asyncio.ensure_future(write()))
         await asyncio.gather(*writes)
 
     return load
 
 
-def test_a_lone_client_waits_for_one_round():
-    assert max(latencies(clients(1, ROUND))) == pytest.approx(1)
+@pytest.mark.parametrize("count", range(1, CONCURRENCY_MIN))
+def test_a_few_clients_never_wait_for_each_other(count):
+    assert max(latencies(clients(count, ROUND))) == pytest.approx(1)
 
 
-@pytest.mark.parametrize("count", [2, 8])
+@pytest.mark.parametrize("per_round", [0.8, 1.2, 2.5])
+def test_steady_arrivals_at_a_low_rate_are_not_held(per_round):
+    """Each arrival would otherwise be mistaken for a returning client, and delay the next entry."""
+    assert max(latencies(arrivals(per_round / ROUND, evenly=True))) == pytest.approx(1)
+
+
+def test_holding_ends_soon_after_a_burst():
+    async def load(write, until):
+        await asyncio.gather(arrivals(1 / ROUND, evenly=True)(write, until), burst(write))
+
+    async def burst(write):
+        await asyncio.sleep(10.5 * ROUND)
+        await asyncio.gather(*(write() for _ in range(20)))
+
+    found = latencies(load, seconds=1)
+
+    assert max(found) > 1.1
+    assert max(found[100:]) == pytest.approx(1)
+
+
+@pytest.mark.parametrize("count", [CONCURRENCY_MIN, 8])
 def test_clients_that_write_in_a_loop_share_each_round(count):
     """Two groups that take turns would wait for 1.9 rounds."""
     assert mean(latencies(clients(count, ROUND / 5))) < 1.15

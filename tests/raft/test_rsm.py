@@ -8,6 +8,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, ReplicaStopped, StopReplica
+from raft.host.batcher import Batcher
 from raft.host.group_commit import HOLD_SECONDS
 from raft.host.rsm import (
     HOLD_COMMANDS,
@@ -93,7 +94,10 @@ def in_loop(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
     """Run a test on its own event loop, and check that no command is pending at the end."""
 
     async def scene() -> None:
-        rsm = ReplicatedStateMachine(Appender(), entry_bytes_max=10, wait_seconds_max=LATE)
+        batcher = Batcher(concurrency_min=2)
+        rsm = ReplicatedStateMachine(
+            Appender(), entry_bytes_max=10, wait_seconds_max=LATE, batcher=batcher
+        )
         await test((rsm, FakeReplica(rsm, MemoryRows())))
         assert rsm.pending == 0
 
