@@ -32,7 +32,8 @@ def delay_proxy(pids: Iterable[int], ports: Iterable[int], seconds: float) -> It
     """Run the proxy for the duration of the block.
 
     Args:
-        pids: The nodes, which may still be starting.
+        pids: The nodes whose other ports to mirror, which may still be starting. Looking for those
+            stalls all traffic, so do not list etcd, which opens a connection every five seconds.
         ports: The ports to mirror from the start, whether or not a node listens on them.
         seconds: The one-way delay.
     """
