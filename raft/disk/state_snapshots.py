@@ -1,6 +1,6 @@
 """State machine snapshots: reading them in chunks and staging received chunks."""
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from hashlib import blake2b
 from struct import Struct
 from typing import Final
@@ -18,7 +18,7 @@ from raft.disk.state_rows import (
 )
 from raft.errors import BadChunk
 from raft.ports import Disk, DiskSnapshot, Reader
-from raft.types import GroupId, SnapshotMeta
+from raft.types import EntryId, GroupId, SnapshotMeta
 
 CHUNK_FORMAT: Final = 1
 # Chunk header: checksum of the rest, format, final flag, index, term, number of preceding rows.
@@ -54,28 +54,45 @@ class Capture:
 
     def chunks(self, bytes_max: int) -> Iterator[bytes]:
         """Yield the rows in chunks of about `bytes_max` bytes, never splitting a row."""
-        skip = len(self._lo)
-        pack: list[bytes] = []
-        size = before = 0
-        digest = _NO_DIGEST
-        for key, value in self._rows.range(self._lo, self._hi):
-            if pack and size + len(key) - skip + len(value) > bytes_max:
-                body = msgpack.packb(pack)
-                yield self._encode_chunk(before, body)
-                before, digest = before + len(pack) // 2, _digest(digest, body)
-                pack, size = [], 0
-            pack += (key[skip:], value)
-            size += len(key) - skip + len(value)
-        body = msgpack.packb(pack)
-        end = _CHUNK_END.pack(before + len(pack) // 2, _digest(digest, body))
-        yield self._encode_chunk(before, body, end)
+        rows = self._rows.range(self._lo, self._hi)
+        yield from encode_chunks(rows, self.meta.last, bytes_max, len(self._lo))
 
     def close(self) -> None:
         self._rows.close()
 
-    def _encode_chunk(self, before: int, body: bytes, end: bytes = b"") -> bytes:
-        rest = _CHUNK.pack(0, CHUNK_FORMAT, bool(end), *self.meta.last, before)[4:] + end + body
-        return crc32(rest).to_bytes(4, "big") + rest
+
+def encode_chunks(
+    rows: Iterable[tuple[bytes, bytes]], last: EntryId, bytes_max: int, skip: int = 0
+) -> Iterator[bytes]:
+    """Yield the chunks of a snapshot that ends at entry `last` and has these sorted rows.
+
+    Args:
+        skip: The length of a prefix to remove from every key.
+    """
+    pack: list[bytes] = []
+    size = before = 0
+    digest = _NO_DIGEST
+    for key, value in rows:
+        if pack and size + len(key) - skip + len(value) > bytes_max:
+            body = msgpack.packb(pack)
+            yield _encode_chunk(last, before, body)
+            before, digest = before + len(pack) // 2, _digest(digest, body)
+            pack, size = [], 0
+        pack += (key[skip:], value)
+        size += len(key) - skip + len(value)
+    body = msgpack.packb(pack)
+    end = _CHUNK_END.pack(before + len(pack) // 2, _digest(digest, body))
+    yield _encode_chunk(last, before, body, end)
+
+
+def _encode_chunk(last: EntryId, before: int, body: bytes, end: bytes = b"") -> bytes:
+    rest = _CHUNK.pack(0, CHUNK_FORMAT, bool(end), *last, before)[4:] + end + body
+    return crc32(rest).to_bytes(4, "big") + rest
+
+
+def chunk_fields(chunk: bytes) -> list[bytes]:
+    """Return a single chunk's alternating keys and values. Raise `BadChunk` if it is corrupt."""
+    return _unpack_body(_split_chunk(chunk)[3])
 
 
 class _PrefixReader:
@@ -127,7 +144,12 @@ class StagedSnapshot:
         """
         if self._is_finished or self.complete:
             raise BadChunk("the snapshot is already complete or was aborted")
-        final, before, body, end = self._parse_chunk(chunk)
+        last, before, end, body = _split_chunk(chunk)
+        if last != self.meta.last:
+            raise BadChunk(
+                f"chunk belongs to snapshot {last.index}/{last.term}, not to {self.meta.last}"
+            )
+        final = bool(end)
         if before != self._rows:
             raise BadChunk(
                 f"chunk is out of order: it starts after {before} rows, but {self._rows} were "
@@ -159,32 +181,8 @@ class StagedSnapshot:
             self._is_finished = True
             self._abort(self)
 
-    def _parse_chunk(self, chunk: bytes) -> tuple[bool, int, bytes, bytes]:
-        if len(chunk) < _CHUNK.size:
-            raise BadChunk("chunk is shorter than its header")
-        checksum, version, final, index, term, before = _CHUNK.unpack_from(chunk)
-        if crc32(memoryview(chunk)[4:]) != checksum:
-            raise BadChunk("chunk checksum does not match")
-        if version != CHUNK_FORMAT:
-            raise BadChunk(
-                f"chunk has format {version}, but this version reads format {CHUNK_FORMAT}"
-            )
-        if (index, term) != self.meta.last or final > 1:
-            raise BadChunk(f"chunk belongs to snapshot {index}/{term}, not to {self.meta.last}")
-        split = _CHUNK.size + (_CHUNK_END.size if final else 0)
-        return bool(final), before, chunk[split:], chunk[_CHUNK.size : split]
-
     def _parse_rows(self, body: bytes) -> list[tuple[bytes, bytes]]:
-        try:
-            fields = msgpack.unpackb(body, use_list=True)
-        except (ValueError, msgpack.UnpackException) as error:
-            raise BadChunk(f"chunk is not valid msgpack: {type(error).__name__}") from error
-        if (
-            not isinstance(fields, list)
-            or len(fields) % 2
-            or any(type(field) is not bytes for field in fields)
-        ):
-            raise BadChunk("chunk is not a list of alternating keys and values")
+        fields = _unpack_body(body)
         keys = fields[::2]
         last = self._last_key
         for key in keys:
@@ -192,6 +190,35 @@ class StagedSnapshot:
                 raise BadChunk("chunk keys are not in ascending order")
             last = key
         return list(zip(keys, fields[1::2], strict=True))
+
+
+def _split_chunk(chunk: bytes) -> tuple[EntryId, int, bytes, bytes]:
+    """Return a chunk's last entry, number of preceding rows, trailer (if it is final) and body."""
+    if len(chunk) < _CHUNK.size:
+        raise BadChunk("chunk is shorter than its header")
+    checksum, version, final, index, term, before = _CHUNK.unpack_from(chunk)
+    if crc32(memoryview(chunk)[4:]) != checksum:
+        raise BadChunk("chunk checksum does not match")
+    if version != CHUNK_FORMAT:
+        raise BadChunk(f"chunk has format {version}, but this version reads format {CHUNK_FORMAT}")
+    if final > 1:
+        raise BadChunk(f"chunk has the unknown flags {final}")
+    split = _CHUNK.size + (_CHUNK_END.size if final else 0)
+    return EntryId(index, term), before, chunk[_CHUNK.size : split], chunk[split:]
+
+
+def _unpack_body(body: bytes) -> list[bytes]:
+    try:
+        fields = msgpack.unpackb(body, use_list=True)
+    except (ValueError, msgpack.UnpackException) as error:
+        raise BadChunk(f"chunk is not valid msgpack: {type(error).__name__}") from error
+    if (
+        not isinstance(fields, list)
+        or len(fields) % 2
+        or any(type(field) is not bytes for field in fields)
+    ):
+        raise BadChunk("chunk is not a list of alternating keys and values")
+    return fields
 
 
 def _digest(before: bytes, body: bytes) -> bytes:

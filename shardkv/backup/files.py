@@ -42,7 +42,7 @@ PARTIAL: Final = ".partial"
 LOCK: Final = "LOCK"
 HEADER: Final = b"shardkv-rows 1\n"
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
-_LENGTH: Final = Struct(">I")
+LENGTH: Final = Struct(">I")
 _ROWS_FILE: Final = re.compile(r"group-[0-9]+\.rows", re.ASCII)
 
 
@@ -128,7 +128,7 @@ class BackupWriter:
 
     def add(self, gid: GroupId, chunk: bytes) -> None:
         """Append a chunk to a group's file."""
-        self._write(gid, _LENGTH.pack(len(chunk)))
+        self._write(gid, LENGTH.pack(len(chunk)))
         self._write(gid, chunk)
 
     def end(self, gid: GroupId) -> None:
@@ -268,7 +268,7 @@ def read_manifest(directory: Path) -> Manifest:
         raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
     path = directory / manifests.NAME
     try:
-        with _open_regular_file(path) as file:
+        with open_regular_file(path) as file:
             data = file.read(manifests.MANIFEST_BYTES_MAX + 1)
     except FileNotFoundError:
         raise BackupDamaged(
@@ -322,7 +322,7 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
     """
     path = directory / group.name
     try:
-        file = _open_regular_file(path)
+        file = open_regular_file(path)
     except FileNotFoundError:
         raise BackupDamaged(f"{group.name}: missing") from None
     with file:
@@ -336,8 +336,8 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
         digest.update(head)
         if head != HEADER:
             raise BackupDamaged(f"{group.name}: invalid backup file header")
-        while prefix := file.read(_LENGTH.size):
-            length = _LENGTH.unpack(prefix)[0] if len(prefix) == _LENGTH.size else -1
+        while prefix := file.read(LENGTH.size):
+            length = LENGTH.unpack(prefix)[0] if len(prefix) == LENGTH.size else -1
             chunk = file.read(length) if 0 <= length <= CHUNK_BYTES_MAX else b""
             if len(chunk) != length:
                 raise BackupDamaged(f"{group.name}: damaged: invalid chunk length")
@@ -348,7 +348,7 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
             raise BackupDamaged(f"{group.name}: damaged: the hash does not match the manifest")
 
 
-def _open_regular_file(path: Path) -> IO[bytes]:
+def open_regular_file(path: Path) -> IO[bytes]:
     """Open a regular file, rejecting symbolic links."""
     try:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)

@@ -27,7 +27,7 @@ import click
 from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
-from shardkv.cli.options import ReadOptions, read_options
+from shardkv.cli.options import ReadOptions, read_options, single_option
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
 from shardkv.errors import Unavailable
@@ -50,7 +50,7 @@ from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import ExportSource
 
 
 NAME: Final = "keys.jsonl"
@@ -247,6 +247,7 @@ Examples:
   shardkv export '' - | gzip > everything.gz
   shardkv export session/ ./sessions --keep-ttl
   shardkv export user/ users.csv --format csv
+  shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent
   shardkv import ./users/keys.jsonl --prefix copy/
 """,
 )
@@ -264,6 +265,13 @@ Examples:
     help="Export keys that have a TTL, or skip them. They are skipped by default unless --format "
     "is given.",
 )
+@single_option(
+    "--from",
+    "backup",
+    type=PathType(),
+    metavar="BACKUP",
+    help="Read the keys from a backup directory instead of a cluster.",
+)
 @read_options
 @cluster_options
 def export(
@@ -272,6 +280,7 @@ def export(
     place: str,
     kind: str | None,
     keep_ttl: bool | None,
+    backup: Path | None,
     options: ReadOptions,
 ) -> None:
     """Export the keys and files that start with PREFIX to DIRECTORY/keys.jsonl.
@@ -281,7 +290,8 @@ def export(
     overwrites an existing file. To stream the export, pass `-` or a named pipe instead of a
     directory.
 
-    Like `shardkv list`, an export is not a consistent snapshot; use `shardkv backup` for that.
+    Like `shardkv list`, an export of a cluster is not a consistent snapshot. For one, take a
+    backup and export it with --from.
 
     The keys' siblings (see `shardkv merge`) are included. Keys with a TTL are skipped and counted,
     unless --keep-ttl exports them with their remaining time, which starts again at the import.
@@ -291,10 +301,11 @@ def export(
     are escaped so that spreadsheets do not run them as formulas.
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
+    source = _open_cluster(request, options) if backup is None else _open_backup(backup)
     if kind is not None:
-        work = _export_plain(request, os.fsencode(prefix), to, options, kind, keep_ttl is not False)
+        work = _export_plain(source, os.fsencode(prefix), to, kind, keep_ttl is not False)
     else:
-        work = _export(request, os.fsencode(prefix), to, options, bool(keep_ttl))
+        work = _export(request, source, os.fsencode(prefix), to, bool(keep_ttl))
         if (implied := FORMAT_OF_SUFFIX.get(Path(to).suffix.lower())) and not is_stream(to):
             click.echo(
                 f"shardkv export: warning: {shown(place)} is used as a directory; add "
@@ -329,13 +340,36 @@ def _print_summary(request: Request, summary: _Summary) -> None:
         sys.stdout.write(f"skipped {files} stored files; export without --format to include them\n")
 
 
+_Source = contextlib.AbstractAsyncContextManager[tuple["ExportSource", dict[str, Any]]]
+"""Opens what to export, and yields it with the read options that it takes."""
+
+
+@contextlib.asynccontextmanager
+async def _open_cluster(
+    request: Request, options: ReadOptions
+) -> AsyncIterator[tuple["ExportSource", dict[str, Any]]]:
+    async with request.store() as store:
+        yield store, dict(options)
+
+
+@contextlib.asynccontextmanager
+async def _open_backup(directory: Path) -> AsyncIterator[tuple["ExportSource", dict[str, Any]]]:
+    from shardkv.backup.reader import BackupReader
+    from shardkv.backup.retention import check_single_backup
+
+    check_single_backup(directory)
+    with BackupReader(directory) as backup:
+        click.echo(f"shardkv export: reading the backup of {backup.manifest.made}", err=True)
+        yield backup, {}
+
+
 async def _export_plain(
-    request: Request, prefix: bytes, to: str | Path, options: ReadOptions, kind: str, keep_ttl: bool
+    source: _Source, prefix: bytes, to: str | Path, kind: str, keep_ttl: bool
 ) -> _Summary:
     from shardkv.client.import_export import export_rows
 
     started = time.monotonic()
-    async with request.store() as store:
+    async with source as (store, options):
         with _progress_line() as show:
             result, omitted = await export_rows(
                 store, prefix, to, kind, keep_ttl=keep_ttl, advance=show, **options
@@ -344,10 +378,10 @@ async def _export_plain(
 
 
 async def _export(
-    request: Request, prefix: bytes, to: str | Path, options: ReadOptions, keep_ttl: bool
+    request: Request, source: _Source, prefix: bytes, to: str | Path, keep_ttl: bool
 ) -> _Summary:
     started = time.monotonic()
-    async with request.store() as store:
+    async with source as (store, options):
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
             listing = store.list_for_export(prefix, **options)
             rows = with_siblings(request, store, prefix, True, options, listing)
@@ -356,7 +390,7 @@ async def _export(
 
 
 async def write_rows(
-    store: "Clerk",
+    store: "ExportSource",
     rows: AsyncIterator[Listed],
     writer: ExportWriter,
     *,
@@ -406,13 +440,13 @@ async def write_rows(
     return ExportResult(writer.rows, writer.bytes, selection.skipped_ttl, 0), selection.omitted()
 
 
-async def _read_row(store: "Clerk", key: bytes) -> AsyncIterator[Listed]:
+async def _read_row(store: "ExportSource", key: bytes) -> AsyncIterator[Listed]:
     value, version = await store.row_of(key)
     if value is not None:
         yield Listed(key, version, value)
 
 
-async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
+async def _add_file(store: "ExportSource", key: bytes, writer: "ExportWriter") -> None:
     """Export a stored file, one part at a time. Raise `NotAFile` if the key holds a value."""
     try:
         source = await store.files.open(key)

@@ -85,6 +85,7 @@ Examples:
   shardkv import ./site
   shardkv import /usr/lib/python3.11 --prefix python/
   shardkv import ./users/keys.jsonl
+  shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent
   gunzip -c everything.gz | shardkv import -
   shardkv import prices.csv --prefix price/
   shardkv import users.jsonl --key-field id --value-field '*' --prefix user/
@@ -122,6 +123,7 @@ Examples:
     is_flag=True,
     help="Skip and count large Redis collections whose segments are missing.",
 )
+@click.option("--if-absent", is_flag=True, help="Skip and count the keys that already exist.")
 @cluster_options
 def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     """Import a directory tree, an export, CSV or JSON.
@@ -275,7 +277,7 @@ async def _import_rows(
                 click.echo(f"shardkv import: {importer.progress()}", err=True)
                 raise
     return ImportProgress(
-        importer.rows - rows.duplicates - writer.omitted.total(),
+        importer.rows - rows.duplicates - writer.skipped_rows,
         importer.size,
         seconds=time.monotonic() - started,
         duplicates=rows.duplicates,
@@ -307,18 +309,14 @@ async def put_rows(
 
     whole = asyncio.Lock()  # A file's parts are consecutive and must go to one worker.
 
+    async def next_row() -> object:
+        return next(rows)
+
     async def put_file(part: FilePart) -> None:
         assert files is not None, "importing an export that contains files requires `files`"
-        async with files.open(prefix + part.key, "wb") as out:
-            await out.write(part.data)
-            while out.size < part.size:
-                following = next(rows)
-                assert isinstance(following, FilePart), (
-                    "the export should have been validated already"
-                )
-                await out.write(following.data)
-        tally.files += 1
-        tally.bytes += part.size
+        if await importer.put_file(files, part, next_row):
+            tally.files += 1
+            tally.bytes += part.size
 
     async def worker() -> None:
         while True:

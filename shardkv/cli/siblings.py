@@ -3,8 +3,8 @@
 A sibling of `cart/7` is stored as `{cart/7}/copy/ID`, outside the prefix `cart/`.
 """
 
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,14 +16,15 @@ from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import ExportSource
 
 
 async def with_siblings(
     request: Request,
-    store: "Clerk",
+    store: "ExportSource",
     prefix: bytes,
     values: bool,
-    options: ReadOptions,
+    options: Mapping[str, Any],
     listing: AsyncIterator[Listed] | None = None,
 ) -> AsyncIterator[Listed]:
     """Yield the keys with this prefix and then their siblings, or warn that those are missing.

@@ -1562,6 +1562,7 @@ class Clerk:
         quotes: bool | None = None,
         skip_empty_keys: bool = False,
         skip_incomplete: bool = False,
+        if_absent: bool = False,
     ) -> "ImportResult":
         """Write the rows of a CSV, JSON Lines or JSON file, or of a `shardkv export`.
 
@@ -1585,6 +1586,7 @@ class Clerk:
             skip_empty_keys: Whether to skip rows with an empty key instead of raising an error.
             skip_incomplete: Whether to skip large Redis collections whose segments are missing
                 instead of raising an error.
+            if_absent: Whether to leave existing keys unchanged. A `UserWarning` counts them.
 
         Raises:
             MalformedFile: A row is invalid, or the file is ambiguous. Nothing was written.
@@ -1595,7 +1597,7 @@ class Clerk:
             from shardkv.interchange.rows import ImportOptions
 
         fields = key_field, value_field, ttl_field
-        skips = skip_empty_keys, skip_incomplete
+        skips = skip_empty_keys, skip_incomplete, if_absent
         options = ImportOptions(format, encoding, separator, header, *fields, quotes, *skips)
         return await import_file(self, path, to_bytes(prefix, "prefix"), options)
 

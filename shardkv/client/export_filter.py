@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from shardkv.client.stores import KeyStore
+from shardkv.client.stores import RowClassifier
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import home_of_key, parse_head
 from shardkv.protocol.lists import Listed
@@ -18,7 +18,7 @@ class ExportFilter:
         skipped_ttl: The number of keys that were left out because of their TTL.
     """
 
-    def __init__(self, store: KeyStore, *, keep_ttl: bool) -> None:
+    def __init__(self, store: RowClassifier, *, keep_ttl: bool) -> None:
         self._store, self._keep_ttl = store, keep_ttl
         self.skipped_ttl = 0
         self._omitted: Counter[Omission] = Counter()
@@ -62,7 +62,7 @@ class ExportFilter:
         return self._omitted + Counter({Omission.SEGMENTS: loose})
 
 
-async def collection_home(store: KeyStore, key: bytes, value: bytes) -> bytes | None:
+async def collection_home(store: RowClassifier, key: bytes, value: bytes) -> bytes | None:
     """Return the home if a stored row is a segment or a home, rather than only named like one."""
     home = home_of_key(key)
     return home if home is not None and await store.is_internal(key, value) else None

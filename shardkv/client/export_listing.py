@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from shardkv.client.listing import ListOptions, Lists, scan_visible
-from shardkv.client.stores import KeyStore
+from shardkv.client.stores import ExportSource
 from shardkv.client.user_keys import ExportFetcher
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of
@@ -24,7 +24,7 @@ async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[L
 
 
 async def unlisted_siblings(
-    store: KeyStore, prefix: bytes, values: bool, **read_options: Any
+    store: ExportSource, prefix: bytes, values: bool, **read_options: Any
 ) -> AsyncIterator[Listed]:
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
 

@@ -20,7 +20,7 @@ from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes.files import Files
 from shardkv.client.row_import import RowImporter
-from shardkv.client.stores import KeyStore
+from shardkv.client.stores import ExportSource, KeyStore
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.file_errors import IsAFile
@@ -39,9 +39,7 @@ from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.limits import MIB
 from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import is_head
-from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
-from shardkv.types import Living
 from shardkv.util.output_files import is_stream, open_output
 from shardkv.util.text import quoted, shown
 
@@ -54,6 +52,7 @@ _KEYWORDS: Final = {
     "--no-quotes": "quotes=False",
     "--skip-empty-keys": "skip_empty_keys=True",
     "--skip-incomplete": "skip_incomplete=True",
+    "--if-absent": "if_absent=True",
     "--no-keep-ttl": "keep_ttl=False",
     "--format": "format=",
     "--encoding": "encoding=",
@@ -67,13 +66,10 @@ _OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl?|utf-16-le|wind
 
 
 class BulkStore(KeyStore, Protocol):
-    """The members of `Clerk` that an import or export needs."""
+    """The members of `Clerk` that an import needs."""
 
     @property
     def files(self) -> Files: ...
-    async def get_ttl(self, key: bytes) -> TtlResult: ...
-    async def get_with_ttl(self, key: bytes) -> Living: ...
-    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
 
 
 class RowToExport(NamedTuple):
@@ -113,7 +109,7 @@ class Importer:
             self.size += sum(len(record.value) for record in batch)
             self._advance(len(batch))
 
-    async def write_export(self, file: BinaryIO, prefix: bytes) -> None:
+    async def write_export(self, file: BinaryIO) -> None:
         """Write the rows and files of a validated export in the checksummed format."""
         rows = native.read_export(file)
         parts: list[native.FilePart] = []
@@ -128,12 +124,9 @@ class Importer:
         await self.write(until_next_file())
         while parts:
             part = parts.pop()
-            async with self._store.files.open(prefix + part.key, "wb") as out:
-                await out.write(part.data)
-                while out.size < part.size:
-                    following = await asyncio.to_thread(next, rows)
-                    assert isinstance(following, native.FilePart), "the export was validated"
-                    await out.write(following.data)
+            await self._writer.put_file(
+                self._store.files, part, lambda: asyncio.to_thread(next, rows)
+            )
             self.rows += 1
             self.size += part.size
             await self.write(until_next_file())
@@ -154,10 +147,16 @@ async def prepare_import(
     """Return the writer for the rows of a validated file. Nothing is written yet.
 
     Raises:
-        MalformedFile: The file has a large Redis collection that cannot be restored.
+        MalformedFile: The file has a large Redis collection that cannot be restored, or it repeats
+            a key although existing keys must stay unchanged.
     """
     keeps_segments = isinstance(source, CheckedExport) and source.keeps_segments
-    writer = RowImporter(store, prefix, source.survey, keeps_segments)
+    if options.if_absent and isinstance(source, Source) and source.duplicates:
+        raise MalformedFile(
+            f"{source.duplicates} rows repeat the key of an earlier row, which is ambiguous with "
+            "--if-absent; remove them"
+        )
+    writer = RowImporter(store, prefix, source.survey, keeps_segments, if_absent=options.if_absent)
     await writer.prepare(
         reads_store=isinstance(source, CheckedExport), skip_incomplete=options.skip_incomplete
     )
@@ -182,7 +181,7 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
     return batch
 
 
-async def with_ttls(store: BulkStore, rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
+async def with_ttls(store: ExportSource, rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
     """Add the remaining TTL to listed rows, and drop the keys that have expired since.
 
     A `PermanentRow` needs no request. The version of any other row is checked, because a key that
@@ -201,7 +200,7 @@ async def with_ttls(store: BulkStore, rows: AsyncIterator[Listed]) -> AsyncItera
         yield current
 
 
-async def _current_rows(store: BulkStore, page: Sequence[Listed]) -> list[RowToExport]:
+async def _current_rows(store: ExportSource, page: Sequence[Listed]) -> list[RowToExport]:
     async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
         key = row.key
         ttl_result = await store.get_ttl(key)
@@ -229,7 +228,7 @@ async def _current_rows(store: BulkStore, page: Sequence[Listed]) -> list[RowToE
 
 
 async def export_rows(
-    store: BulkStore,
+    store: ExportSource,
     prefix: bytes,
     place: str | Path,
     format: str,
@@ -292,7 +291,7 @@ def _check_absent(place: str | Path) -> None:
 
 
 async def export_file(
-    store: BulkStore,
+    store: ExportSource,
     path: str | os.PathLike[str],
     prefix: bytes,
     format: str | None,
@@ -343,12 +342,12 @@ async def import_file(
             if isinstance(source, Source):
                 await importer.write(source)
             else:
-                await importer.write_export(file, prefix)
+                await importer.write_export(file)
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise
     _warn(name, warnings_for(writer.omitted))
-    return ImportResult(importer.rows - writer.omitted.total(), importer.size)
+    return ImportResult(importer.rows - writer.skipped_rows, importer.size)
 
 
 def _validate(

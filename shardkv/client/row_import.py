@@ -12,16 +12,22 @@ a segment that the file lacks is therefore copied from the store if it still exi
 are immutable, so the copy is what the export would have contained.
 
 Every write states its TTL, so a replaced key never passes its own on.
+
+**Invariant: with `if_absent`, no existing key changes.** The write that makes a value, a file or a
+collection visible is conditional on the key's absence. Earlier checks only save work.
 """
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from shardkv.client.export_filter import collection_home
+from shardkv.client.recipes.files import Files
 from shardkv.client.stores import KeyStore
 from shardkv.errors import Unavailable, VersionMismatch
-from shardkv.interchange.native import add_prefix
+from shardkv.file_errors import FileIsThere
+from shardkv.interchange.native import FilePart, add_prefix
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import (
     CollectionSurvey,
@@ -32,7 +38,7 @@ from shardkv.interchange.redis_segments import (
 )
 from shardkv.interchange.rows import IncompleteCollection
 from shardkv.protocol.redis_segments import new_home, segment_key
-from shardkv.types import Put
+from shardkv.types import Put, Version
 from shardkv.util.text import quoted
 
 
@@ -44,19 +50,31 @@ class RowImporter:
         survey: The collections in the file.
         keeps_segments: Whether to restore segments that have no head in the file, where they are
             absent from the store. By default they are skipped.
+        if_absent: Whether to skip the keys that exist.
 
     Attributes:
         omitted: The number of rows that were not written, by reason.
+        skipped_rows: Their total, plus the segments of collections whose keys exist.
     """
 
     def __init__(
-        self, store: KeyStore, prefix: bytes, survey: CollectionSurvey, keeps_segments: bool = False
+        self,
+        store: KeyStore,
+        prefix: bytes,
+        survey: CollectionSurvey,
+        keeps_segments: bool = False,
+        *,
+        if_absent: bool = False,
     ) -> None:
         self._store, self._prefix, self._survey = store, prefix, survey
         self._keeps_segments = keeps_segments
+        self._if_absent = if_absent
+        self._existing: set[bytes] = set()
+        """The collections that are skipped because they exist, by their key in the file."""
         self._collections: dict[bytes, dict[tuple[bytes, Head], _NewCollection]] = {}
         """The collections to restore, by their home in the file and then by their row."""
         self.omitted: Counter[Omission] = Counter()
+        self.skipped_rows = 0
 
     async def prepare(self, *, reads_store: bool, skip_incomplete: bool) -> None:
         """Check that every collection can be restored. Nothing is written.
@@ -70,6 +88,10 @@ class RowImporter:
         """
         borrowed: set[bytes] = set()
         for (key, head), line in self._survey.heads.items():
+            if self._if_absent and (await self._store.row_of(self._prefix + key)).version:
+                self._existing.add(key)
+                self._collections.setdefault(head.home, {})
+                continue
             while reads_store and await self._survey_stored_segments(head, borrowed):
                 pass  # A branch that was found may refer to further segments.
             if self._survey.missing(head):
@@ -78,7 +100,9 @@ class RowImporter:
                 continue
             needed = self._survey.needed(head)
             in_store = {number for number in needed if segment_key(head.home, number) in borrowed}
-            collection = _NewCollection(self._store, self._prefix + key, head, needed, in_store)
+            collection = _NewCollection(
+                self._store, self._prefix + key, head, needed, in_store, self._if_absent
+            )
             self._collections.setdefault(head.home, {})[key, head] = collection
 
     async def _survey_stored_segments(self, head: Head, borrowed: set[bytes]) -> bool:
@@ -100,20 +124,29 @@ class RowImporter:
             ShardKVError: A write failed.
         """
         segment = parse_segment(key, value)
-        if segment is not None and segment[0] in self._collections:
-            for collection in self._collections[segment[0]].values():
-                await collection.add_segment(segment[1], value)
-        elif key in self._collections:
-            pass  # Each collection creates its own home.
+        collections = self._collections.get(key if segment is None else segment[0])
+        if collections is not None:
+            if not collections:
+                self.skipped_rows += 1
+                return False
+            if (
+                segment is not None
+            ):  # Otherwise it is the home, and each collection creates its own.
+                for collection in collections.values():
+                    if not await collection.add_segment(segment[1], value):
+                        self._omit(Omission.EXISTING)
         elif segment is not None or self._survey.is_home(key):
             if not self._keeps_segments:
                 return self._omit(Omission.SEGMENTS)
             with suppress(VersionMismatch):  # An existing row may belong to a live collection.
                 await self._store.put(key, value, if_version=0)
         elif (head := parse_head(value)) is not None:
+            if key in self._existing:
+                return self._omit(Omission.EXISTING)
             if (found := self._collections.get(head.home, {}).get((key, head))) is None:
                 return self._omit(Omission.INCOMPLETE)
-            await found.add_head(ttl)
+            if not await found.add_head(ttl):
+                return self._omit(Omission.EXISTING)
         else:
             return await self._put_value(add_prefix(self._prefix, key), value, ttl)
         return True
@@ -125,10 +158,48 @@ class RowImporter:
             stored, _ = await self._store.row_of(key)
             if stored is not None and await collection_home(self._store, key, stored):
                 return self._omit(Omission.SEGMENTS)
-        await self._store.put(key, value, ttl=ttl)
+        if not self._if_absent:
+            await self._store.put(key, value, ttl=ttl)
+            return True
+        try:
+            await self._store.put(key, value, ttl=ttl, if_version=0)
+        except VersionMismatch:
+            return self._omit(Omission.EXISTING)
+        return True
+
+    async def put_file(
+        self, files: Files, part: FilePart, next_row: Callable[[], Awaitable[object]]
+    ) -> bool:
+        """Import the stored file that starts with `part`, and return False if it was omitted.
+
+        Args:
+            next_row: Returns the export's next row. All parts of the file are consumed.
+        """
+
+        async def advance() -> bool:
+            nonlocal part
+            if part.at + len(part.data) == part.size:
+                return False
+            following = await next_row()
+            assert isinstance(following, FilePart), "the export was validated"
+            part = following
+            return True
+
+        try:
+            async with files.open(
+                self._prefix + part.key, "xb" if self._if_absent else "wb"
+            ) as out:
+                await out.write(part.data)
+                while await advance():
+                    await out.write(part.data)
+        except FileIsThere:
+            while await advance():
+                pass
+            return self._omit(Omission.EXISTING)
         return True
 
     def _omit(self, why: Omission) -> bool:
+        self.skipped_rows += 1
         self.omitted[why] += 1
         return False
 
@@ -136,14 +207,23 @@ class RowImporter:
 class _NewCollection:
     """One collection that is being restored. Whichever row completes it commits the head.
 
+    The methods return False if that commit found that the key exists, and `if_absent` is set.
+
     Args:
         needed: The numbers of all of its segments.
         in_store: Those of them that must be copied from the store.
     """
 
     def __init__(
-        self, store: KeyStore, key: bytes, head: Head, needed: set[int], in_store: set[int]
+        self,
+        store: KeyStore,
+        key: bytes,
+        head: Head,
+        needed: set[int],
+        in_store: set[int],
+        if_absent: bool,
     ) -> None:
+        self._if_version = Version(0) if if_absent else None
         self._store, self._key, self._head, self._in_store = store, key, head, in_store
         self._home = new_home(key, store.rng)
         self._home_version: int | None = None
@@ -154,38 +234,41 @@ class _NewCollection:
         self._has_head = False
         self._ttl: float | None = None
 
-    async def add_segment(self, number: int, value: bytes) -> None:
+    async def add_segment(self, number: int, value: bytes) -> bool:
         """Write a segment, unless it is stale or repeated."""
         if number not in self._unstarted:
-            return
+            return True
         self._unstarted.remove(number)
         async with self._creating:
             if self._home_version is None:  # It names no key until the head is committed.
                 self._home_version = await self._store.put(self._home, b"")
         await self._store.put(segment_key(self._home, number), value)
-        await self._finish_step()
+        return await self._finish_step()
 
-    async def add_head(self, ttl: float | None) -> None:
+    async def add_head(self, ttl: float | None) -> bool:
         if self._has_head:
-            return
+            return True
         self._has_head, self._ttl = True, ttl
         for number in sorted(self._in_store):
             value, _ = await self._store.row_of(segment_key(self._head.home, number))
             if value is None:
                 raise self._segments_deleted("another client")
             await self.add_segment(number, value)
-        await self._finish_step()
+        return await self._finish_step()
 
-    async def _finish_step(self) -> None:
+    async def _finish_step(self) -> bool:
         self._pending -= 1
         if self._pending:
-            return
+            return True
         key, home = self._key, self._home
-        head = Put(key, self._head.encode(key, home), None, self._ttl)
+        head = Put(key, self._head.encode(key, home), self._if_version, self._ttl)
         try:
             await self._store.txn((), [Put(home, key, self._home_version), head])
         except VersionMismatch:
-            raise self._segments_deleted("garbage collection") from None
+            if self._if_version is None or not (await self._store.row_of(key)).version:
+                raise self._segments_deleted("garbage collection") from None
+            return False  # The gateways collect the segments, as after an interrupted import.
+        return True
 
     def _segments_deleted(self, by: str) -> Unavailable:
         return Unavailable(

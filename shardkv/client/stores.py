@@ -4,7 +4,15 @@
 the package exports import this one only for type checking, which keeps `import shardkv` fast.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from datetime import timedelta
 from random import Random
 from typing import TYPE_CHECKING, Protocol, TypedDict, TypeVar, Unpack
@@ -16,10 +24,12 @@ from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionStore
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
-from shardkv.types import Keep, Row, Version
+from shardkv.types import Keep, Living, Row, Version
 
 if TYPE_CHECKING:
+    from shardkv.client.recipes.files import Files
     from shardkv.client.watches import Changes, Watch
+    from shardkv.protocol.kv import TtlResult
     from shardkv.protocol.locks import QueueStatus
 
 T = TypeVar("T")
@@ -40,12 +50,29 @@ class ListArguments(TypedDict, total=False):
     values: bool
 
 
-class KeyStore(TransactionStore, Protocol):
+class RowClassifier(Protocol):
+    async def is_internal(self, key: bytes, value: bytes) -> bool: ...
+
+
+class ExportSource(RowClassifier, Protocol):
+    """The reads of an export, which a backup also provides (`shardkv/backup/reader.py`)."""
+
+    @property
+    def files(self) -> "Files": ...
+    async def row_of(self, key: bytes) -> Row: ...
+    async def get_row(self, key: bytes) -> Row: ...
+    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]: ...
+    async def get_ttl(self, key: bytes) -> "TtlResult": ...
+    async def get_with_ttl(self, key: bytes) -> Living: ...
+    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
+    def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[Listed]: ...
+
+
+class KeyStore(TransactionStore, RowClassifier, Protocol):
     """Reads, writes, listings and watches."""
 
     rng: Random
 
-    async def is_internal(self, key: bytes, value: bytes) -> bool: ...
     async def put(
         self, key: Data, value: Data, *,
         ttl: Ttl = ..., if_version: int = ..., timeout: Timeout = ...,

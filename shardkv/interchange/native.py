@@ -93,7 +93,9 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
             return False
     except BadExport:
         return False
-    layout = replace(options or ImportOptions(), skip_empty_keys=False, skip_incomplete=False)
+    layout = replace(
+        options or ImportOptions(), skip_empty_keys=False, skip_incomplete=False, if_absent=False
+    )
     if layout not in (ImportOptions(), ImportOptions(format="jsonl")):
         raise InvalidArgument(
             "the file is a checksummed export, which has a fixed layout; remove the options that "

@@ -1,4 +1,4 @@
-"""The rows that an export or import leaves out, because alone they would damage other data."""
+"""The rows that an export or import leaves out, because they would damage other data."""
 
 from collections import Counter
 from enum import Enum
@@ -21,6 +21,7 @@ class Omission(Enum):
     CLAIMS = "lock claims, which are valid only for the clients that made them"
     CHUNKS = "internal rows of stored files"
     GATEWAY = "pub/sub messages and other internal rows of Redis gateways"
+    EXISTING = "keys that already exist"
 
 
 OMISSIONS: Final[dict[Form, Omission]] = {

@@ -95,6 +95,7 @@ class ImportOptions:
     quotes: bool | None = None
     skip_empty_keys: bool = False
     skip_incomplete: bool = False
+    if_absent: bool = False
 
     @property
     def describes_table(self) -> bool:

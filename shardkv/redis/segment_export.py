@@ -14,7 +14,7 @@ from shardkv.protocol.lists import Listed
 from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable_segments
-from shardkv.redis.store_client import RowToExport, StoreClient
+from shardkv.redis.store_client import ExportSource, RowToExport
 from shardkv.util.text import quoted
 
 ATTEMPTS: Final = 100
@@ -29,7 +29,7 @@ class SegmentExporter:
         damaged: The number of collections that were left out because their segments are missing.
     """
 
-    def __init__(self, kv: StoreClient) -> None:
+    def __init__(self, kv: ExportSource) -> None:
         self._kv = kv
         self.damaged = 0
 

@@ -38,7 +38,7 @@ from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value
-from shardkv.redis.store_client import StoreClient
+from shardkv.redis.store_client import ExportSource, StoreClient
 from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.redis")
@@ -192,7 +192,9 @@ async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
     return value if isinstance(value, Value) else None
 
 
-async def reachable_segments(kv: StoreClient, value: Value, branches: Branches) -> set[int] | None:
+async def reachable_segments(
+    kv: StoreClient | ExportSource, value: Value, branches: Branches
+) -> set[int] | None:
     """Return the numbers of a value's segments, or None if a branch is missing."""
     found: set[int] = set()
     for tree in value.trees:

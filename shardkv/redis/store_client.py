@@ -10,6 +10,7 @@ from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.operations import Operations
 from shardkv.client.import_export import RowToExport as RowToExport
 from shardkv.client.listing import ListPage
+from shardkv.client.stores import ExportSource as ExportSource
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
 from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
