@@ -73,6 +73,7 @@ nav:
       - design/migration.md
       - design/membership.md
       - design/recovery.md
+      - design/backups.md
       - design/interfaces.md
       - design/deletions.md
       - optimizations.md

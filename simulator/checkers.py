@@ -43,6 +43,7 @@ from struct import Struct
 from typing import Final
 
 from labrpc.sim.disk import SimDrive, Write
+from labrpc.sim.loop import true_clock
 from raft.core.log import Log
 from raft.core.messages import (
     AnyMessage,
@@ -198,6 +199,9 @@ class RaftInvariants:
         """By index: the last bytes stored, their predecessor, and their term and chain value."""
         self._canonical: list[tuple[Term, Content]] = [(Term(0), (EntryKind.EMPTY, b""))]
         self._committed_in: list[Term] = [Term(0)]  # the term in which canonical[i] was first seen
+        self.committed_at = [0.0]
+        """The time at which each index was committed, for the checks of backups."""
+        self._now = true_clock()
         self._kinds = {group_key(kind, gid): kind for kind in (REPLICA, HARD_STATE, START, TAIL)}
         self._progress_key = group_key(PROGRESS, gid)
         self._entry_prefix = entry_key(gid, 0)[:-8]
@@ -228,6 +232,7 @@ class RaftInvariants:
         after._recovered_at = Index(log.last.index + 1)
         after._canonical = self._canonical[: at + 1]
         after._committed_in = self._committed_in[: at + 1]
+        after.committed_at = self.committed_at[: at + 1]
         return after, Index(at)
 
     def on_restored(self, last: EntryId) -> None:
@@ -237,6 +242,7 @@ class RaftInvariants:
         """
         self._canonical += [(last.term, (EntryKind.EMPTY, b""))] * last.index
         self._committed_in += [last.term] * last.index
+        self.committed_at += [0.0] * last.index
 
     def memberships(self) -> list[Membership]:
         """Return the membership of every replica, using the last known one for stopped replicas.
@@ -880,6 +886,7 @@ class RaftInvariants:
             elif index == len(canonical):
                 canonical.append(content)
                 self._committed_in.append(term)
+                self.committed_at.append(self._now())
 
     def _durable_index(self, index: Index, term: Term, replica: ReplicaId) -> int:
         """Return `index` if entry (index, term) is durable on the replica, and 0 otherwise."""

@@ -197,7 +197,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     ),
     "X7": (
         "a concurrent backup contains each transaction completely or not at all "
-        "(`tests/simulation/test_backup_transactions.py`) [every backup]"
+        "(`tests/simulation/test_backup_transactions.py`, `test_exact_backups.py`) [every backup]"
     ),
     "X8": (
         "transactions are strictly serializable: some order is consistent with the final "

@@ -155,6 +155,8 @@ RPCS: Final[Mapping[str, Rpc]] = {
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing
     ),
     # Backup
+    backup.HOLD: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.RELEASE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.PAUSE_TRANSACTIONS: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(
         AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot

@@ -1,77 +1,50 @@
-"""Online backup: find a consistent cut of all groups and read their snapshots.
+"""Online backup: pin a snapshot of every group, and read them.
 
-**The cut.** A migration moves a shard from one group's log to another's, and the groups' snapshots
-are not taken at the same instant. A backup therefore accepts only snapshots that are all at the
-same configuration with no shard migrating. Each shard is then served by exactly the group that this
-configuration names (`rows.check_cut` gives the argument and verifies it on the rows). The nodes
-first pin a snapshot of every group, which takes milliseconds. If the snapshots are inconsistent,
-they are released and new ones are pinned shortly after. Pinned snapshots are immutable, so shards
-may migrate again while they are read.
+**The snapshots are from one instant.** They are pinned while a point is being made (`points.py`),
+and must have its indexes. Pinned snapshots are immutable, so the cluster continues while they are
+read. Migrations and transactions that were in progress are then finished in the copy
+(`settle_cut`).
 
-**The cut is not a single instant across groups.** Each shard is captured at some moment between the
-start of the backup and the cut. Every write acknowledged before the start is included. Of two
-writes to different shards during those milliseconds, the backup may contain only the later one.
+If nodes are too old for that, or their holds keep ending too early, the backup falls back to
+`staggered.py`, whose snapshots are consistent but milliseconds apart. `ConsistentCut.exact` tells
+which method was used.
 
-**Transactions are atomic in the backup.** A cross-group transaction uses two-phase commit. Before
-the snapshots are pinned, each leader is asked to pause new cross-group transactions and to report
-its state once it has no prepared participant. It is queried again afterward. If every leader
-reports the same state, no group had a prepared participant in between (`LeaderState` in
-`protocol/backup.py`). Every such transaction therefore finished before all the snapshots or started
-after them. Plain writes and single-group transactions are not paused.
-
-If a replica or its node fails during the read, another replica of the group pins a snapshot. That
-later snapshot must also fit the cut, or the whole cut is retaken. The cut is always retaken if
-cross-group transactions are possible. A failure never leaves anything that could be mistaken for a
-backup (`files.py`).
+If a replica fails during the read, all snapshots are retaken. A failure never leaves anything that
+could be mistaken for a backup (`files.py`).
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import aclosing
 from typing import Final, NamedTuple, Protocol
 
-from labrpc.errors import Refused, RpcError, Unknown, Unreachable
-from labrpc.transport import Address, Transport
+from labrpc.errors import RpcError
+from labrpc.transport import Transport
+from raft.disk.state_snapshots import encode_chunks
 from raft.host.background import cancel_and_wait
-from raft.types import EntryId, GroupId, Index, Term
+from raft.ports import Reader
+from raft.types import EntryId, GroupId
 from shardctrler.client import ControllerClient
-from shardctrler.types import CONTROLLER, View
-from shardkv.admin.operator import Operator
-from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
-from shardkv.diagnosis.ask_nodes import call_node
+from shardctrler.types import CONTROLLER
+from shardkv.backup.cluster import ClusterAccess, SnapshotSource, Survey, TryAgain
+from shardkv.backup.points import NodeTooOld, Point, PointMaker, WritesContinued
+from shardkv.backup.rows import BackupDamaged, Contents, RowReader
+from shardkv.backup.settling import ALL_ROWS, settle
+from shardkv.backup.staggered import pin_staggered
 from shardkv.errors import ShardKVError
-from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Statuses
-from shardkv.protocol.backup import (
-    CLOSE,
-    NEXT,
-    OPEN,
-    PAUSE_TRANSACTIONS,
-    CloseSnapshot,
-    LeaderState,
-    NextChunk,
-    OpenSnapshot,
-    PauseTransactions,
-    SnapshotOpened,
-)
+from shardkv.protocol.backup import CHUNK_BYTES_MAX
+from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import RateLimit
 
-CALL_SECONDS: Final = 5.0
-CLOSE_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.1
-TRANSACTION_PAUSE_SECONDS: Final = 2.0
-"""How long groups pause new cross-group transactions, unless they are resumed earlier."""
-CROSS_GROUP_TXN_LEVEL: Final = 3
-"""The lowest feature level that supports cross-group transactions."""
 CUTS_MAX: Final = 3
 """The number of cuts after which a failed read no longer resets the wait deadline."""
+MISSES_MAX: Final = 5
+"""The number of holds that may end too early before the backup also tries the fallback."""
 
 
 class BackupFailed(ShardKVError):
     """No backup was created. The message gives the reason."""
-
-
-class _TryAgain(Exception):
-    """The snapshots are inconsistent or unreadable. A later attempt may succeed."""
 
 
 class ChunkSink(Protocol):
@@ -88,23 +61,78 @@ class ChunkSink(Protocol):
         ...
 
 
-class SnapshotSource(NamedTuple):
-    """A snapshot that a node has pinned for this backup."""
+class GroupCut(NamedTuple):
+    """One group's snapshot."""
 
-    gid: GroupId
-    to: Address  # the node's address
-    opened: SnapshotOpened
+    uuid: bytes
+    last: EntryId
+    newest_term: int  # the highest term that its replica had seen
     nodes: tuple[str, ...]  # the nodes of the group's voters
+    contents: Contents
 
 
 class ConsistentCut(NamedTuple):
-    """The result of reading a consistent cut."""
+    """The snapshots of all groups, including the controller."""
 
-    number: int  # the configuration that all groups are at
+    number: int  # the controller's newest configuration
     nshards: int
-    sources: Mapping[GroupId, SnapshotSource]
-    contents: Mapping[GroupId, Contents]
+    groups: Mapping[GroupId, GroupCut]
     nodes: int  # the number of registered nodes
+    exact: bool  # whether the snapshots are from one instant
+
+    @property
+    def contents(self) -> dict[GroupId, Contents]:
+        return {gid: group.contents for gid, group in self.groups.items()}
+
+    @property
+    def unsettled(self) -> list[GroupId]:
+        """The groups that `settle_cut` has to rewrite or leave out."""
+        config = self.groups[CONTROLLER].contents.config
+        return [
+            gid
+            for gid, found in self.contents.items()
+            if gid != CONTROLLER
+            and (
+                config is None
+                or gid not in config.groups
+                or found.config != config
+                or found.phases != tuple((shard, Phase.SERVING) for shard in config.shards_of(gid))
+                or found.prepared
+            )
+        ]
+
+
+def settle_cut(
+    cut: ConsistentCut, rows: Mapping[GroupId, Reader], sink: ChunkSink
+) -> ConsistentCut:
+    """Rewrite the unsettled groups of an exact cut in `sink`, and return the settled cut.
+
+    Args:
+        rows: The rows of each data group. They must stay readable while `sink` replaces them.
+    """
+    config = cut.groups[CONTROLLER].contents.config
+    if config is None or not cut.unsettled:
+        return cut
+    groups, unsettled = {CONTROLLER: cut.groups[CONTROLLER]}, cut.unsettled
+    for gid, settled in settle(config, rows).items():
+        group = groups[gid] = cut.groups[gid]
+        if gid in unsettled:
+            contents = write_group(sink, gid, group.last, settled.range(*ALL_ROWS))
+            groups[gid] = group._replace(contents=contents)
+    return cut._replace(groups=groups)
+
+
+def write_group(
+    sink: ChunkSink, gid: GroupId, last: EntryId, rows: Iterable[tuple[bytes, bytes]]
+) -> Contents:
+    """Write sorted rows as the snapshot of a group that ends at entry `last`."""
+    reader = RowReader(gid, last)
+    sink.begin(gid)
+    for chunk in encode_chunks(rows, last, CHUNK_BYTES_MAX):
+        reader.add(chunk)
+        sink.add(gid, chunk)
+    sink.end(gid)
+    return reader.contents
 
 
 class BackupCreator:
@@ -113,6 +141,7 @@ class BackupCreator:
     Args:
         rate: The limit on bytes read per second, across all groups.
         progress: Called with occasional progress lines.
+        on_pinned: Called when the snapshots are pinned, so that no writer waits for this process.
     """
 
     def __init__(
@@ -121,17 +150,17 @@ class BackupCreator:
         controller: ControllerClient,
         rate: RateLimit,
         progress: Callable[[str], None],
+        on_pinned: Callable[[], object] = lambda: None,
     ) -> None:
-        self._transport = transport
-        self._controller = controller
-        self._rate = rate
+        self._cluster = ClusterAccess(transport, controller, rate)
+        self._points = PointMaker(self._cluster)
         self._progress = progress
-        self._reported = ""
-        self._has_txns = True  # whether cross-group transactions are possible
+        self._on_pinned = on_pinned
+        self._misses = 0
         self.bytes = 0  # bytes read for the current cut
 
     async def read_cut(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
-        """Read a consistent cut of all groups into `sink`.
+        """Read the snapshots of all groups into `sink`. Pass the result to `settle_cut`.
 
         Args:
             settle_seconds: How long to wait for consistent, readable snapshots of all groups.
@@ -143,223 +172,103 @@ class BackupCreator:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + settle_seconds
-        cuts = 0
+        cuts, reported = 0, ""
         while True:
-            reason = ""
             is_reading = False
             sources: dict[GroupId, SnapshotSource] = {}
             try:
-                view = await self._controller.newest()
-                seen = await self._observe(view)
-                paused = await self._pause_transactions(view, seen, TRANSACTION_PAUSE_SECONDS)
-                self._has_txns = any(one.level >= CROSS_GROUP_TXN_LEVEL for one in paused.values())
-                for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
-                    sources[gid] = await self._open_snapshot(view, seen, gid, turn)
-                self._check_settled(view, sources)
-                if self._has_txns and await self._pause_transactions(view, seen, 0.0) != paused:
-                    raise _TryAgain("cross-group transactions were in flight")
+                survey = await self._cluster.survey()
+                obstacle = await self._pin(survey, sources)
                 cuts, is_reading = cuts + 1, True
-                contents = await self._read_all(view, sources, sink)
-                check_cut(contents)
-                nshards, nodes = len(view.config.shards), len(view.directory.nodes)
-                return ConsistentCut(view.config.number, nshards, sources, contents, nodes)
-            except _TryAgain as again:
+                self._on_pinned()
+                groups = await self._read_all(sources, sink)
+                if is_inexact := bool(obstacle) and len(groups) > 2:
+                    self._progress(
+                        f"warning: this backup is not one instant, because {obstacle}. It has "
+                        "every transaction whole, but of two writes to different groups it may "
+                        "have only the later one"
+                    )
+                config, directory = survey.view
+                nshards, nodes = len(config.shards), len(directory.nodes)
+                return ConsistentCut(config.number, nshards, groups, nodes, not is_inexact)
+            except TryAgain as again:
                 reason = str(again)
                 if is_reading and cuts < CUTS_MAX:
                     # The read may have taken hours, so restart the wait.
-                    deadline = loop.time() + settle_seconds
+                    deadline, self._misses = loop.time() + settle_seconds, 0
             finally:
-                await self._close_all(sources.values())
+                await self._cluster.close_snapshots(sources.values())
             if loop.time() >= deadline:
                 raise BackupFailed(
                     f"no consistent cut within {settle_seconds:g} s: {reason}. Nothing was "
                     "written; retry later, or use a longer --wait"
                 )
-            if reason != self._reported:
-                self._reported = reason
+            if reason != reported:
+                reported = reason
                 self._progress(f"waiting: {reason}")
             await asyncio.sleep(PAUSE_SECONDS)
 
-    # The cut
+    async def _pin(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> str:
+        """Pin all snapshots. Return why the fallback was needed, or "" if it was not."""
+        try:
+            await self._pin_at_point(survey, sources)
+        except (NodeTooOld, WritesContinued) as error:
+            self._misses += 1
+            if isinstance(error, WritesContinued) and self._misses < MISSES_MAX:
+                raise
+            await self._cluster.close_snapshots(sources.values())
+            sources.clear()
+            await pin_staggered(self._cluster, survey, sources)
+            return str(error)
+        return ""
 
-    async def _pause_transactions(
-        self, view: View, seen: Statuses, seconds: float
-    ) -> dict[GroupId, LeaderState]:
-        """Pause cross-group transactions (0 seconds resumes) and return each leader's state."""
-        requests = [self._pause_group(seen, gid, seconds) for gid in view.config.groups]
-        return dict(zip(view.config.groups, await asyncio.gather(*requests), strict=True))
+    async def _pin_at_point(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> None:
+        async def pin(gid: GroupId, point: Point) -> None:
+            uuid = point.leaders[gid].status.uuid
+            sources[gid] = await self._cluster.open_snapshot(survey, gid, uuid)
 
-    async def _pause_group(self, seen: Statuses, gid: GroupId, seconds: float) -> LeaderState:
-        for node, status in seen.items():
-            replica = None if status is None else status.replica(gid)
-            if replica is None or not replica.leads:
-                continue
-            request = PauseTransactions(gid, int(seconds * 1000))
-            to = Address(self._addresses[node])
-            try:
-                paused = await call_node(
-                    self._transport,
-                    to,
-                    PAUSE_TRANSACTIONS,
-                    LeaderState,
-                    request,
-                    seconds=CALL_SECONDS,
-                )
-            except Refused as refusal:
-                if refusal.code == "UNIMPLEMENTED":  # An older leader has no such transactions.
-                    return LeaderState(0, 0, 0, 0, 0, ())
-                raise _TryAgain(f"group {gid}: {refusal.message}") from None
-            except (RpcError, BadAdmin) as error:
-                raise _TryAgain(f"group {gid}: {node}: {error}") from None
-            if paused.waiting:
-                shard, home = paused.waiting[0]
-                raise _TryAgain(
-                    f"shard {shard} of group {gid} is waiting for shard {home} to resolve a "
-                    "transaction"
-                )
-            if paused.migrating:
-                raise _TryAgain(f"{paused.migrating} shards of group {gid} are migrating")
-            return paused
-        raise _TryAgain(f"group {gid} has no leader")
+        async def pin_all(point: Point) -> None:
+            pins = [pin(gid, point) for gid in point.entries]
+            for outcome in await asyncio.gather(*pins, return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
 
-    async def _observe(self, view: View) -> Statuses:
-        addresses = {node: at for node, at in view.directory.client_addresses().items() if at}
-        for gid in view.config.groups:
-            for member in view.directory.members(gid):
-                addresses.setdefault(str(member.node), member.address)
-        self._addresses = addresses
-        return await Operator(self._transport, addresses).observe()
-
-    async def _open_snapshot(
-        self, view: View, seen: Statuses, gid: GroupId, turn: int, bad: Sequence[Address] = ()
-    ) -> SnapshotSource:
-        """Pin a snapshot of a group, preferably on a follower."""
-        uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
-        request = OpenSnapshot(gid, uuid)
-        last = "no replica responded"
-        for node, nodes in snapshot_candidates(seen, gid, uuid, turn):
-            to = Address(self._addresses[node])
-            if to in bad:
-                continue
-            try:
-                opened = await call_node(
-                    self._transport, to, OPEN, SnapshotOpened, request, seconds=CALL_SECONDS
-                )
-                return SnapshotSource(gid, to, opened, nodes)
-            except (RpcError, BadAdmin) as error:
-                last = f"{node}: {error}"
-        raise _TryAgain(f"group {gid}: {last}")
-
-    def _check_settled(self, view: View, sources: Mapping[GroupId, SnapshotSource]) -> None:
-        number = view.config.number
+        point = await self._points.make(survey, pin_all)
         for gid, source in sources.items():
-            opened = source.opened
-            if opened.number != number:
-                raise _TryAgain(
-                    f"group {gid} is at configuration {opened.number} instead of {number}"
-                )
-            for shard, phase, other in opened.migrating:
-                raise _TryAgain(
-                    f"shard {shard} of group {gid} is migrating (phase {phase}, peer group {other})"
-                )
-
-    # Reading
+            if source.last != point.entries[gid]:
+                raise WritesContinued(f"group {gid} did not pause its writes for long enough")
+        await pin(CONTROLLER, point)
+        if sources[CONTROLLER].opened.number != survey.view.config.number:
+            raise TryAgain("the configuration changed")
 
     async def _read_all(
-        self, view: View, sources: dict[GroupId, SnapshotSource], sink: ChunkSink
-    ) -> dict[GroupId, Contents]:
+        self, sources: Mapping[GroupId, SnapshotSource], sink: ChunkSink
+    ) -> dict[GroupId, GroupCut]:
         self.bytes = 0
-        reading = [
-            asyncio.get_running_loop().create_task(self._read_group(view, sources, gid, sink))
-            for gid in sources
-        ]
+        loop, gids = asyncio.get_running_loop(), sorted(sources)
+        reading = [loop.create_task(self._read_group(sources[gid], sink)) for gid in gids]
         try:
-            return dict(zip(sources, await asyncio.gather(*reading), strict=True))
+            return dict(zip(gids, await asyncio.gather(*reading), strict=True))
         finally:
             await cancel_and_wait(*reading)
 
-    async def _read_group(
-        self, view: View, sources: dict[GroupId, SnapshotSource], gid: GroupId, sink: ChunkSink
-    ) -> Contents:
-        """Read one group. If its node fails, start over with another replica."""
-        bad: list[Address] = []
-        while True:
-            source = sources[gid]
-            try:
-                contents = await self._stream_snapshot(source, sink)
-                self._progress(
-                    f"group {gid}: {contents.rows} rows up to entry {source.opened.index}, from "
-                    f"{source.opened.node}"
-                )
-                return contents
-            except (RpcError, BackupDamaged) as error:
-                bad.append(source.to)
-                self._progress(f"group {gid}: {source.opened.node} failed: {error}")
-                if self._has_txns:  # A later snapshot could contain half of a transaction.
-                    raise _TryAgain(
-                        f"{source.opened.node} failed while its snapshot was being read"
-                    ) from None
-            seen = await self._observe(view)
-            other = await self._open_snapshot(view, seen, gid, len(bad), bad)
-            sources[gid] = other
-            self._check_settled(view, {gid: other})
-
-    async def _stream_snapshot(self, source: SnapshotSource, sink: ChunkSink) -> Contents:
+    async def _read_group(self, source: SnapshotSource, sink: ChunkSink) -> GroupCut:
         gid, opened = source.gid, source.opened
-        reader = RowReader(gid, EntryId(Index(opened.index), Term(opened.term)))
+        reader = RowReader(gid, source.last)
         sink.begin(gid)
-        number = 0
-        while not reader.complete:
-            chunk = await self._fetch_chunk(source, number)
-            await self._rate.acquire(len(chunk))
-            reader.add(chunk)
-            sink.add(gid, chunk)
-            self.bytes += len(chunk)
-            number += 1
-        sink.end(gid)
-        return reader.contents
-
-    async def _fetch_chunk(self, source: SnapshotSource, number: int) -> bytes:
-        """Fetch a chunk, retrying once if there is no response. The node caches its last chunk."""
-        body = admin.encode(NextChunk(source.opened.stream, number))
         try:
-            return await self._transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
-        except (Unreachable, Unknown):
-            return await self._transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
-
-    async def _close_all(self, sources: Iterable[SnapshotSource]) -> None:
-        closes = []
-        for source in sources:
-            body = admin.encode(CloseSnapshot(source.opened.stream))
-            closes.append(self._transport.call(source.to, CLOSE, body, timeout=CLOSE_SECONDS))
-        await asyncio.gather(*closes, return_exceptions=True)  # Unclosed streams expire.
-
-
-def snapshot_candidates(
-    seen: Statuses, gid: GroupId, uuid: bytes, turn: int
-) -> list[tuple[str, tuple[str, ...]]]:
-    """Return the nodes that can supply a group's snapshot, best first, each with the voter list.
-
-    Followers come before the leader, which is busier. `turn` rotates the followers so that the
-    groups are not all read from one node.
-    """
-    voting: list[tuple[str, ReplicaStatus]] = []
-    for node in sorted(seen):
-        status = seen[node]
-        replica = status.replica(gid) if status is not None else None
-        if (
-            replica is not None
-            and not replica.stopped
-            and uuid in (b"", replica.uuid)
-            and any(voter.node == node for voter in replica.voters)
-        ):
-            voting.append((node, replica))
-    followers = [pair for pair in voting if not pair[1].leads]
-    leaders = [pair for pair in voting if pair[1].leads]
-    if followers:
-        at = turn % len(followers)
-        followers = followers[at:] + followers[:at]
-    return [
-        (node, tuple(voter.node for voter in replica.voters))
-        for node, replica in (*followers, *leaders)
-    ]
+            async with aclosing(self._cluster.chunks(source)) as chunks:
+                while not reader.complete:
+                    chunk = await anext(chunks)
+                    reader.add(chunk)
+                    sink.add(gid, chunk)
+                    self.bytes += len(chunk)
+        except (RpcError, BackupDamaged) as error:
+            self._progress(f"group {gid}: {opened.node} failed: {error}")
+            raise TryAgain(f"{opened.node} failed while its snapshot was being read") from None
+        sink.end(gid)
+        contents = reader.contents
+        self._progress(
+            f"group {gid}: {contents.rows} rows up to entry {opened.index}, from {opened.node}"
+        )
+        return GroupCut(opened.uuid, source.last, opened.newest_term, source.nodes, contents)

@@ -29,7 +29,7 @@ from raft import file_checks
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
 from shardkv.backup import manifest as manifests
-from shardkv.backup.create import BackupFailed, ConsistentCut
+from shardkv.backup.create import BackupFailed, ConsistentCut, GroupCut
 from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
@@ -117,11 +117,17 @@ class BackupWriter:
         """The path of the backup once it is committed."""
         return self._directory
 
+    @property
+    def staging(self) -> Path:
+        """The directory that holds the files until then."""
+        return self._staging
+
     def begin(self, gid: GroupId) -> None:
         """Start or restart a group's file."""
         old = self._files.pop(gid, None)
         if old is not None:
             old.close()
+            (self._staging / file_name(gid)).unlink()  # `settle_cut` may still be reading it.
         self._files[gid] = (self._staging / file_name(gid)).open("wb")
         self._hashes[gid], self._sizes[gid] = hashlib.sha256(), 0
         self._write(gid, HEADER)
@@ -150,10 +156,15 @@ class BackupWriter:
         made: str,
         settings: BackupSettings | None = None,
     ) -> Manifest:
-        """Write the manifest and rename the directory, which commits the backup."""
+        """Write the manifest and rename the directory, which commits the backup.
+
+        Raises:
+            BackupDamaged: The cut is not settled.
+        """
+        check_cut(cut.contents)
         for file in self._files.values():
             file.close()
-        groups = tuple(self._group_file(gid, cut, cut.contents[gid]) for gid in sorted(cut.sources))
+        groups = tuple(self.group_file(gid, group) for gid, group in sorted(cut.groups.items()))
         manifest = Manifest(
             version=__version__,
             made=made,
@@ -164,6 +175,7 @@ class BackupWriter:
             nodes=cut.nodes,
             settings=settings,
             rotated_as=self._rotated_as,
+            exact=cut.exact,
         )
         # An earlier cut may have included a group that has since left.
         for path in self._staging.iterdir():
@@ -184,15 +196,16 @@ class BackupWriter:
         os.close(self._lock)
         return manifest
 
-    def _group_file(self, gid: GroupId, cut: ConsistentCut, contents: Contents) -> GroupFile:
-        opened = cut.sources[gid].opened
+    def group_file(self, gid: GroupId, group: GroupCut) -> GroupFile:
+        """Describe the complete file of a group."""
+        contents = group.contents
         return GroupFile(
             gid=gid,
-            uuid=opened.uuid.hex(),
-            index=opened.index,
-            term=opened.term,
-            newest_term=opened.newest_term,
-            nodes=cut.sources[gid].nodes,
+            uuid=group.uuid.hex(),
+            index=group.last.index,
+            term=group.last.term,
+            newest_term=group.newest_term,
+            nodes=group.nodes,
             rows=contents.rows,
             keys=contents.keys,
             sessions=contents.sessions,

@@ -44,6 +44,7 @@ from shardkv.statemachine.rows import (
     parse_copy_key,
     record_shard,
 )
+from shardkv.statemachine.two_phase_commit import PARTS
 from shardkv.types import Generation
 
 _PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), Generation(0)))
@@ -65,6 +66,7 @@ class Contents(NamedTuple):
     sessions: int
     access: Access = NO_ACCESS  # the user table (controller only)
     directory: Directory = Directory()  # the controller's groups and nodes, without the version
+    prepared: int = 0  # the number of prepared participants of transactions
 
 
 class RowReader:
@@ -79,7 +81,7 @@ class RowReader:
         self._staging = StagedSnapshot(
             SnapshotMeta(last), 0, b"", cast(Disk, self), _reject_install, lambda _: None
         )
-        self._rows = self._keys = self._sessions = 0
+        self._rows = self._keys = self._sessions = self._prepared = 0
         self._config: ShardConfig | None = None
         self._access = NO_ACCESS
         self._groups: dict[GroupId, GroupRecord] = {}
@@ -98,7 +100,14 @@ class RowReader:
         phases = tuple(self._phases)
         directory = Directory(0, self._groups, self._nodes)
         return Contents(
-            self._rows, self._config, phases, self._keys, self._sessions, self._access, directory
+            self._rows,
+            self._config,
+            phases,
+            self._keys,
+            self._sessions,
+            self._access,
+            directory,
+            self._prepared,
         )
 
     def add(self, chunk: bytes) -> None:
@@ -145,6 +154,7 @@ class RowReader:
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
             self._keys += kind == DATA
             self._sessions += kind == SESSIONS and any(rest)
+            self._prepared += kind == PARTS
 
 
 def check_cut(contents: dict[GroupId, Contents]) -> None:

@@ -17,23 +17,29 @@ from typing import Final, Protocol
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
-from raft.errors import RaftError
 from raft.host.host import Host
+from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
 from raft.types import GroupId
+from shardkv.backup.holds import Holds, LocalGroup, barrier_timeout
 from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
+    HOLD,
     NEXT,
     OPEN,
     PAUSE_TRANSACTIONS,
+    RELEASE,
     CloseSnapshot,
+    HoldGroups,
     LeaderState,
     MigratingShard,
+    NamedGroup,
     NextChunk,
     OpenSnapshot,
     PauseTransactions,
+    ReleaseGroups,
     SnapshotClosed,
     SnapshotOpened,
 )
@@ -41,18 +47,13 @@ from shardkv.protocol.backup import (
 STREAMS_MAX: Final = 128
 """The maximum number of snapshots that a node pins at once."""
 IDLE_SECONDS: Final = 60.0
-BARRIER_SECONDS: Final = 2.0
 
 
 class Groups(Protocol):
     """The operations on local replicas that a backup needs."""
 
-    async def read_barrier(self, gid: GroupId) -> None:
-        """Wait until every write acknowledged before this call is applied locally.
-
-        Raises:
-            RaftError: That cannot be confirmed at the moment.
-        """
+    def state_machine(self, gid: GroupId) -> ReplicatedStateMachine | None:
+        """Return the state machine of a group's local replica, or None if none is running."""
         ...
 
     def latest_config_number(self, gid: GroupId) -> int:
@@ -97,6 +98,7 @@ class BackupService:
         self._groups = groups
         self._rng = rng
         self._streams: dict[int, _Stream] = {}
+        self._holds = Holds(self._find)
 
     @property
     def streams(self) -> int:
@@ -105,46 +107,48 @@ class BackupService:
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers."""
+        transport.serve(HOLD, rpc_handler(HoldGroups, self._holds.hold))
+        transport.serve(RELEASE, rpc_handler(ReleaseGroups, self._holds.release))
         transport.serve(PAUSE_TRANSACTIONS, rpc_handler(PauseTransactions, self._handle_pause))
         transport.serve(OPEN, rpc_handler(OpenSnapshot, self._handle_open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
 
     def close(self) -> None:
-        """Release all snapshots."""
+        """Release all snapshots, and end any hold."""
+        self._holds.end()
         for number in list(self._streams):
             self._release_stream(number)
 
     async def _handle_pause(self, request: PauseTransactions) -> LeaderState:
         gid = GroupId(request.gid)
-        try:
-            async with asyncio.timeout(BARRIER_SECONDS):
-                paused = await self._groups.pause_transactions(gid, request.ms / 1000)
-        except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
+        async with barrier_timeout(gid):
+            paused = await self._groups.pause_transactions(gid, request.ms / 1000)
         if paused is None:
             raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
         return paused
 
-    async def _handle_open(self, request: OpenSnapshot) -> SnapshotOpened:
-        gid = GroupId(request.gid)
-        replica = self._host.replicas.get(gid)
-        if replica is None or replica.stop_reason is not None:
+    def _find(self, name: NamedGroup) -> LocalGroup:
+        gid = GroupId(name.gid)
+        replica, rsm = self._host.replicas.get(gid), self._groups.state_machine(gid)
+        if replica is None or replica.stop_reason is not None or rsm is None:
             raise Refused("NOT_FOUND", f"this node has no running replica of group {gid}")
-        if request.uuid not in (b"", replica.record.uuid):
+        if name.uuid not in (b"", replica.record.uuid):
             raise Refused(
                 "FAILED_PRECONDITION", f"this node's replica of group {gid} has a different UUID"
             )
+        return LocalGroup(replica, rsm)
+
+    async def _handle_open(self, request: OpenSnapshot) -> SnapshotOpened:
+        gid = GroupId(request.gid)
+        replica, rsm = self._find(NamedGroup(*request))
         if len(self._streams) >= STREAMS_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
                 f"this node has reached its limit of {STREAMS_MAX} open snapshots",
             )
-        try:
-            async with asyncio.timeout(BARRIER_SECONDS):
-                await self._groups.read_barrier(gid)
-        except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
+        async with barrier_timeout(gid):
+            await rsm.read()
         if self._host.replicas.get(gid) is not replica or replica.stop_reason is not None:
             raise Refused("UNAVAILABLE", f"the replica of group {gid} has stopped")
         # Nothing is awaited from here on, so all fields of the reply describe the same instant.

@@ -6,6 +6,7 @@ The file's chunks are sorted, so the first key of each is enough to find any row
 import os
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, Self
@@ -13,7 +14,9 @@ from zlib import crc32
 
 from raft.disk.state_snapshots import chunk_fields
 from raft.errors import BadChunk
+from shardctrler.types import CONTROLLER
 from shardkv.backup import files
+from shardkv.backup.create import ConsistentCut, settle_cut
 from shardkv.backup.manifest import GroupFile
 from shardkv.backup.rows import BackupDamaged
 
@@ -73,3 +76,14 @@ class SnapshotFile:
             return chunk_fields(chunk)
         except BadChunk as error:
             raise BackupDamaged(f"{self._name}: {error}") from error
+
+
+def settle_files(writer: files.BackupWriter, cut: ConsistentCut) -> ConsistentCut:
+    """Apply `settle_cut` to the files that a writer has received."""
+    with ExitStack() as stack:
+        rows = {
+            gid: stack.enter_context(SnapshotFile(writer.staging, writer.group_file(gid, group)))
+            for gid, group in cut.groups.items()
+            if gid != CONTROLLER
+        }
+        return settle_cut(cut, rows, writer)

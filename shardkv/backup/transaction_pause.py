@@ -1,7 +1,7 @@
 """Pause new cross-group transactions in a group while a backup takes its cut.
 
-`backup/create.py` explains why. A transaction admitted before the pause may still be applied. The
-leader then reports a different state at the second query, and the backup retries.
+`backup/staggered.py` explains why. A transaction admitted before the pause may still be applied.
+The leader then reports a different state at the second query, and the backup retries.
 """
 
 import asyncio

@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -12,11 +13,14 @@ import click
 
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
+from shardctrler.types import CONTROLLER
 from shardkv.admin.cluster_init import NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files, retention
+from shardkv.backup.cluster import CALL_SECONDS
 from shardkv.backup.completion import report_completion
-from shardkv.backup.create import CALL_SECONDS, BackupCreator
+from shardkv.backup.create import BackupCreator
 from shardkv.backup.manifest import Manifest
+from shardkv.backup.snapshot_file import settle_files
 from shardkv.cli.connection import ClusterConnection, connect_controller
 from shardkv.cli.hinted_writes import backup_warnings, prefixes_of
 from shardkv.cli.nodes import base_port_option
@@ -72,7 +76,7 @@ Examples:
     default=WAIT_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for shard migrations to finish.",
+    help="How long to wait for every group to have a leader.",
 )
 @single_option(
     "--keep",
@@ -86,8 +90,9 @@ def backup(
 ) -> None:
     """Back up a running cluster to DIR, which must be new or empty.
 
-    The cluster keeps serving reads and writes. The backup contains every write that was
-    acknowledged before it started, except undelivered hinted writes, which the command reports.
+    The cluster keeps serving reads and writes. The backup is the store's state at one instant, and
+    contains every write that was acknowledged before it started, except undelivered hinted writes,
+    which the command reports.
 
     With --keep, DIR holds a series of backups. Old ones are deleted only after the new one is
     complete, and only if --keep created them for the same cluster. Only intact backups count. If
@@ -130,24 +135,31 @@ def backup(
 async def _take_backup(
     request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
 ) -> tuple[Manifest, retention.Pruned | None]:
-    os.nice(NICENESS)
     async with connect_controller(request, "backup") as (client, conn):
         conn.require_backup_permission()
         for line in await backup_warnings(conn):
             _report(line)
         settings = await _fetch_settings(conn)
-        creator = BackupCreator(conn.transport, client, RateLimit(rate * MIB), _report)
+        creator = BackupCreator(
+            conn.transport, client, RateLimit(rate * MIB), _report, _yield_cpu_to_nodes
+        )
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
             created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+            if cut.unsettled:
+                _report("finishing the migrations and transactions that were in progress")
+                cut = settle_files(writer, cut)
             manifest = writer.finish(cut, cluster=conn.cluster, made=created, settings=settings)
         finally:
             await cancel_and_wait(watch)
         # The backup is complete, so later problems are only warnings. A scheduler would retry a
         # failure, and each retry would replace one more old backup with a copy of the present.
         pruned = None if keep is None else await _prune(writer.directory, keep)
-        nodes = dict.fromkeys((*(one.to for one in cut.sources.values()), *conn.addresses))
+        controller = cut.groups[CONTROLLER].contents.directory
+        nodes = dict.fromkeys(
+            (*conn.addresses, *filter(None, controller.client_addresses().values()))
+        )
         if pruned is not None and pruned.failed:
             why = "pruning failed; fix that, or the backup alerts will fire"
         else:
@@ -155,6 +167,11 @@ async def _take_backup(
         if why:
             _report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned
+
+
+@cache
+def _yield_cpu_to_nodes() -> None:
+    os.nice(NICENESS)
 
 
 async def _prune(newest: Path, keep: int) -> retention.Pruned:
@@ -224,6 +241,7 @@ def _print_summary(
                 "backup": str(directory),
                 "cluster": manifest.cluster,
                 "made": manifest.made,
+                "exact": manifest.exact,
                 "config": manifest.config,
                 "shards": manifest.nshards,
                 "keys": keys,
@@ -248,6 +266,8 @@ def _print_summary(
             f"{name}: entry {group.index}, {group.keys} keys, {group.sessions} sessions, "
             f"{group.bytes} bytes"
         )
+    if not manifest.exact and len(manifest.groups) > 2:
+        lines.append("not one instant: the groups were captured one after another")
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]
     sys.stdout.write("\n".join(lines) + "\n")

@@ -17,7 +17,6 @@ from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
 from raft.core.membership import members
 from raft.disk.records import FLAG_LEVEL_5
-from raft.errors import ReplicaStopped
 from raft.host.background import start_background_task
 from raft.host.batcher import Batcher
 from raft.host.host import Host
@@ -438,13 +437,12 @@ class GroupServices:
             page = next((config for config in applied if config.number == number), None)
         return Page(max([self.feed.number, *[config.number for config in applied]]), page)
 
-    async def read_barrier(self, gid: GroupId) -> None:
+    def state_machine(self, gid: GroupId) -> ReplicatedStateMachine | None:
         """See `shardkv.backup.service.Groups`."""
+        if gid == CONTROLLER:
+            return self._controller_rsm
         group = self.groups.get(gid)
-        rsm = self._controller_rsm if group is None else group.server.rsm
-        if rsm is None:
-            raise ReplicaStopped(f"no replica of group {gid} is running on this node")
-        await rsm.read()
+        return None if group is None else group.server.rsm
 
     def latest_config_number(self, gid: GroupId) -> int:
         """Return the latest configuration number of a group or of the controller (gid 0)."""

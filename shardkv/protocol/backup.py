@@ -1,5 +1,8 @@
 """Messages of the `backup.*` RPCs, through which a backup reads the state of replicas.
 
+- `HoldGroups` -> `Positions`. A node briefly stops proposing in groups that it leads, and reports
+  what they have applied. Added in 0.6.0.
+- `ReleaseGroups` -> `Commits`. It resumes, and confirms what they had committed. Added in 0.6.0.
 - `PauseTransactions` -> `LeaderState`. A group's leader temporarily stops starting cross-group
   transactions, and reports its state.
 - `OpenSnapshot` -> `SnapshotOpened`. The node holds a snapshot of the replica's current state for a
@@ -15,6 +18,10 @@ All of these RPCs are safe to retry, because none of them modifies any key.
 
 from typing import Final, NamedTuple
 
+from shardkv.protocol.recovery import ShardState
+
+HOLD: Final = "backup.hold"
+RELEASE: Final = "backup.release"
 PAUSE_TRANSACTIONS: Final = "backup.still"
 OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
@@ -27,6 +34,42 @@ CHUNK_BYTES_MAX: Final = 128 * 1024
 
 Reading a chunk blocks the node's clients for about 1 ms.
 """
+HOLD_MS_MAX: Final = 400
+
+
+class NamedGroup(NamedTuple):
+    gid: int
+    uuid: bytes  # the group's UUID, or b"" for any group with this gid
+
+
+class HoldGroups(NamedTuple):
+    """Request to hold proposals for at most `ms` ms or, if that is 0, to pass a read barrier."""
+
+    groups: tuple[NamedGroup, ...]
+    ms: int
+
+
+class Position(NamedTuple):
+    """A group's applied state."""
+
+    index: int  # type: ignore[assignment]
+    term: int  # the term of that entry
+    number: int  # the configuration that the group has applied; for the controller, its newest
+    shards: tuple[ShardState, ...]
+
+
+class Positions(NamedTuple):
+    groups: tuple[Position, ...]  # in the order of the request
+
+
+class ReleaseGroups(NamedTuple):
+    """Request to end the node's hold, and to confirm these groups' commit indexes."""
+
+    groups: tuple[NamedGroup, ...]
+
+
+class Commits(NamedTuple):
+    indexes: tuple[int, ...]  # in the order of the request
 
 
 class PauseTransactions(NamedTuple):

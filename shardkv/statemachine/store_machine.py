@@ -146,7 +146,7 @@ class StoreMachine(OwnedShards):
     """The number of transaction parts prepared here since the process started.
 
     While this counter and the leader are unchanged, no cross-group transaction has started in this
-    group (`backup/create.py`).
+    group (`backup/staggered.py`).
     """
 
     def __init__(

@@ -83,7 +83,7 @@ from shardkv.statemachine.rows import RowDamaged
 from shardkv.types import SessionId
 
 _COMMIT_RECORDS: Final = b"o"
-_PARTS: Final = b"p"
+PARTS: Final = b"p"
 _END: Final = b"q"
 _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
@@ -178,7 +178,7 @@ class TransactionTable:
         for key, row in rows.range(self._prefix + _COMMIT_RECORDS, self._prefix + _END):
             kind = key[len(self._prefix) : len(self._prefix) + 1]
             slot = _SLOT.unpack(key[len(self._prefix) + 1 :])[0]
-            if kind == _PARTS:
+            if kind == PARTS:
                 part = decode_part(key, row)
                 if part.is_piece:
                     self._part_slots.used.add(slot)
@@ -233,7 +233,7 @@ class TransactionTable:
             self._add_piece(part, slot)
         else:
             slot = self._part_slots.allocate(part.id)
-        key = self._prefix + _PARTS + _SLOT.pack(slot)
+        key = self._prefix + PARTS + _SLOT.pack(slot)
         if not part.is_piece and _is_small(part):
             self._cached_parts[part.id] = part
             rows.put_lazy(key, part)
@@ -251,7 +251,7 @@ class TransactionTable:
             return None
         pieces = self.pieces.get(id_) if self.pieces else None
         slot = self._part_slots.release(pieces.pop(0)[1]) if pieces else self._part_slots.free(id_)
-        key = self._prefix + _PARTS + _SLOT.pack(slot)
+        key = self._prefix + PARTS + _SLOT.pack(slot)
         part = self._cached_parts.pop(id_, None) or decode_part(key, rows.get(key) or b"")
         rows.delete(key)
         if not pieces:

@@ -4,6 +4,7 @@ from tests.raft import test_safeguards as consensus
 from tests.scorecard import (
     allocation,
     authenticated_cluster,
+    backups,
     change_tracking,
     coordination,
     decisions,
@@ -73,6 +74,7 @@ def rows() -> list[Row]:
         *change_tracking.rows(),
         *streams.rows(),
         *authenticated_cluster.rows(),
+        *backups.rows(),
         *raft_host.rows(),
         *replica_reads.rows(),
         *redis_bounds.rows(),

@@ -13,8 +13,7 @@ import pytest
 from raft.host.sessions import SessionTable, Verdict
 from raft.ports import Rows
 from shardctrler.types import ShardId
-from shardkv.backup import create
-from shardkv.backup.create import BackupCreator
+from shardkv.backup import staggered
 from shardkv.client.txn import coordinator, snapshots
 from shardkv.client.txn.coordinator import (
     AllocatedId,
@@ -394,16 +393,16 @@ def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
 
 def asks_no_second_time(patch: pytest.MonkeyPatch) -> None:
     """Whether groups stood still all the while is not looked at."""
-    stand_still = BackupCreator._pause_transactions
+    stand_still = staggered.pause_transactions
     said: dict[str, Any] = {}
 
-    async def broken(self: BackupCreator, view: Any, seen: Any, seconds: float) -> Any:
-        stood = await stand_still(self, view, seen, seconds)
+    async def broken(cluster: Any, survey: Any, seconds: float) -> Any:
+        stood = await stand_still(cluster, survey, seconds)
         if seconds:
             said["first"] = stood
         return said["first"]
 
-    patch.setattr(BackupCreator, "_pause_transactions", broken)
+    patch.setattr(staggered, "pause_transactions", broken)
 
 
 def late_backups() -> Iterator[Trial]:
@@ -411,7 +410,7 @@ def late_backups() -> Iterator[Trial]:
 
     def play(seed: int) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(create, "TRANSACTION_PAUSE_SECONDS", 0.001)
+            patch.setattr(staggered, "TRANSACTION_PAUSE_SECONDS", 0.001)
             whole.take_backups(seed, 12)
 
     for seed in range(6):

@@ -14,78 +14,31 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.errors import RaftError
 from raft.ports import Rows as DiskRows
-from raft.types import EntryId, GroupId, Index, Term
+from raft.types import GroupId, Term
 from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
 from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.restore import GroupBootstrap, create_first_replica
-from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
+from shardkv.backup.rows import BackupDamaged, check_cut
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
-from shardkv.statemachine.rows import DATA, copy_prefix, decode_row, parse_copy_key
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.node import CLUSTER
 from simulator.workload import Workload, WorkloadConfig
+from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
 from tests.support.storage import G1, ONE_VOTER, Storage, entry_id, record
 
 NSHARDS = 12
 
 
-class Memory:
-    """A backup sink that stores chunks in memory."""
-
-    def __init__(self) -> None:
-        self.chunks: dict[GroupId, list[bytes]] = {}
-
-    def begin(self, gid: GroupId) -> None:
-        self.chunks[gid] = []
-
-    def add(self, gid: GroupId, chunk: bytes) -> None:
-        self.chunks[gid].append(chunk)
-
-    def end(self, gid: GroupId) -> None:
-        assert self.chunks[gid]
-
-
-class Rows(RowReader):
-    """A backup reader that collects the client rows."""
-
-    def __init__(self, gid: GroupId, last: EntryId) -> None:
-        super().__init__(gid, last)
-        self.kept: dict[bytes, bytes] = {}
-
-    def write(self, batch) -> None:  # type: ignore[no-untyped-def]
-        super().write(batch)
-        skip = len(copy_prefix(ShardId(0), 0)) + 1  # type: ignore[arg-type]
-        for key, row in batch:
-            if key[:1] != b"s" or key[skip - 1 : skip] != DATA:
-                continue
-            shard, generation = parse_copy_key(key)
-            if (
-                self._live_generations.get(shard) == generation
-            ):  # rows of other generations are garbage awaiting deletion
-                self.kept[key[skip:]] = decode_row(key, row).value or b""
-
-
-def keys_in(cut: ConsistentCut, memory: Memory) -> dict[bytes, bytes]:
-    """Return every key of a backup, checking that each is in only one group."""
-    found: dict[bytes, bytes] = {}
-    contents = {}
-    for gid, source in cut.sources.items():
-        opened = source.opened
-        reader = Rows(gid, EntryId(Index(opened.index), Term(opened.term)))
-        for chunk in memory.chunks[gid]:
-            reader.add(chunk)
-        contents[gid] = reader.contents
-        assert not gid or not found.keys() & reader.kept.keys()
-        found |= reader.kept if gid else {}
-    check_cut(contents)
-    return found
+def keys_in(cut: ConsistentCut, memory: MemorySink) -> dict[bytes, bytes]:
+    """Settle a backup, and return the value of every key in it."""
+    return {key: row.value for key, row in memory.keys(memory.settle(cut)).items()}
 
 
 def scene(seed: str) -> SimCluster:
@@ -140,7 +93,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
                 for op in history.operations
                 if op.is_write and op.happened and op.value
             }
-            memory, lines = Memory(), list[str]()
+            memory, lines = MemorySink(), list[str]()
             taker = BackupCreator(transport, controller, RateLimit(50_000), lines.append)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=6.0)
@@ -173,7 +126,7 @@ def test_abandoned_backup_streams_are_released() -> None:
         await asyncio.sleep(2.0)
         transport = cluster.network.transport(Address("operator"))
         taker = BackupCreator(transport, admin, RateLimit(1), lambda _: None)
-        reading = asyncio.ensure_future(taker.read_cut(Memory(), settle_seconds=5.0))
+        reading = asyncio.ensure_future(taker.read_cut(MemorySink(), settle_seconds=5.0))
         await asyncio.sleep(1.0)
         held = [n.assembly.backups.streams for n in cluster.nodes.values() if n.assembly]
         assert sum(held) == 4
@@ -251,13 +204,13 @@ def test_inconsistent_cross_group_cut_is_detected() -> None:
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids[:2]])
         assert number == 1
         transport = cluster.network.transport(Address("operator"))
-        first, second = Memory(), Memory()
+        first, second = MemorySink(), MemorySink()
         taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
-        one = await taker.read_cut(first, settle_seconds=5.0)
+        one = first.settle(await taker.read_cut(first, settle_seconds=5.0))
         await admin.move(
             ShardId(0), GroupId(2 if one.contents[GroupId(1)].phases[0][0] == 0 else 1)
         )
-        two = await taker.read_cut(second, settle_seconds=10.0)
+        two = second.settle(await taker.read_cut(second, settle_seconds=10.0))
 
         assert two.number == one.number + 1
         torn = {**two.contents, GroupId(1): one.contents[GroupId(1)]}

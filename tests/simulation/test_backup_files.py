@@ -7,53 +7,35 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from raft.types import EntryId, GroupId, Index, Term
-from shardctrler.types import ShardId
 from shardkv.backup.create import BackupCreator, ConsistentCut
 from shardkv.client.recipes.files import Files
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
-from shardkv.statemachine.rows import copy_prefix
+from shardkv.statemachine.rows import COPIES, DATA_KEY_BYTES
 from shardkv.util.backoff import RateLimit
-from tests.simulation.test_backup import Memory, Rows, scene
+from tests.simulation.test_backup import keys_in, scene
+from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
 
 DATA = Random(5).randbytes(1_100_000)
-LIFE = b"l"
+TTL_ENTRY = b"l"
 
 
-class RowsWithTtls(Rows):
-    """A reader that also records which keys have a TTL."""
-
-    def __init__(self, gid: GroupId, last: EntryId) -> None:
-        super().__init__(gid, last)
-        self.lives: set[bytes] = set()
-
-    def write(self, batch) -> None:  # type: ignore[no-untyped-def]
-        super().write(batch)
-        skip = len(copy_prefix(ShardId(0), 0)) + 1  # type: ignore[arg-type]
-        self.lives |= {
-            key[skip:] for key, _ in batch if key[:1] == b"s" and key[skip - 1 : skip] == LIFE
-        }
-
-
-def files_in(cut: ConsistentCut, memory: Memory) -> int:
+def files_in(cut: ConsistentCut, memory: MemorySink) -> int:
     """Return the number of files in a backup, checking that each is complete and has no TTL."""
-    kept: dict[bytes, bytes] = {}
-    lives: set[bytes] = set()
-    for gid, source in cut.sources.items():
-        if gid:
-            opened = source.opened
-            reader = RowsWithTtls(gid, EntryId(Index(opened.index), Term(opened.term)))
-            for chunk in memory.chunks[gid]:
-                reader.add(chunk)
-            kept |= reader.kept
-            lives |= reader.lives
+    kept = keys_in(cut, memory)
+    with_ttl = {
+        key[DATA_KEY_BYTES:]
+        for gid in cut.groups
+        if gid
+        for key, _ in memory.rows(gid).range(*COPIES)
+        if key[DATA_KEY_BYTES - 1 : DATA_KEY_BYTES] == TTL_ENTRY
+    }
     heads = [decode_head(value) for value in kept.values() if is_head(value)]
     for head in heads:
         content = b""
         for number in range(head.chunks):
             key = chunk_key(head.id, number)
-            assert key not in lives, "the key would expire after a restore"
+            assert key not in with_ttl, "the key would expire after a restore"
             content += decode_chunk(key, kept[key], head.length(number))
         assert content == DATA[: head.size]
     return len(heads)
@@ -80,7 +62,7 @@ def test_backup_has_only_complete_files_under_concurrent_writes(seed: int) -> No
         transport = cluster.network.transport(Address("operator"))
         found = 0
         for _ in range(3):
-            memory = Memory()
+            memory = MemorySink()
             taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
             found += files_in(await taker.read_cut(memory, settle_seconds=20.0), memory)
             await asyncio.sleep(rng.uniform(0, 1))

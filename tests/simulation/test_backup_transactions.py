@@ -1,4 +1,4 @@
-"""Tests that a backup contains either all or none of a concurrent cross-group transaction."""
+"""Tests that the fallback for old nodes backs up all or none of a cross-group transaction."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -9,16 +9,25 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backup.create import TRANSACTION_PAUSE_SECONDS, BackupCreator, BackupFailed
+from shardkv.backup import staggered
+from shardkv.backup.create import BackupCreator, BackupFailed
+from shardkv.backup.points import NodeTooOld
+from shardkv.backup.staggered import TRANSACTION_PAUSE_SECONDS
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.types import Put
 from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING_BALANCE, BankClients, BankWorkload, list_of
-from tests.simulation.test_backup import Memory, keys_in, scene
+from tests.simulation.test_backup import keys_in, scene
+from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
 
 FAULTS = ("delay", "kill", "pause")
+
+
+class FallingBack(BackupCreator):
+    async def _pin_at_point(self, *_: object) -> None:
+        raise NodeTooOld("the test treats the nodes as old")
 
 
 def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
@@ -49,8 +58,8 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
         lists = [list_of(account) for account in transfers.accounts]
         kept: list[dict[bytes, list[str]]] = []
         for _ in range(backups):
-            memory = Memory()
-            taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
+            memory = MemorySink()
+            taker = FallingBack(transport, controller, RateLimit(10**9), lambda _: None)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=10.0)
             except (BackupFailed, ShardCtrlerError):
@@ -101,7 +110,7 @@ def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool
         clerk, controller = cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
         transport = cluster.network.transport(Address("operator"))
-        taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
+        taker = FallingBack(transport, controller, RateLimit(10**9), lambda _: None)
         values = {b"a": bytes(600 * KIB), b"b": bytes(600 * KIB)}
         async with clerk.lock("job") as held:
             await held.put("warm", "up")
@@ -119,7 +128,7 @@ def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool
             for each in servers:  # This is the effect of the backup's first request.
                 each.proposal_filter.pause_transactions(TRANSACTION_PAUSE_SECONDS)
 
-            memory = Memory()
+            memory = MemorySink()
             cut = await taker.read_cut(memory, settle_seconds=5.0)
 
             assert not values.keys() & keys_in(cut, memory).keys()
@@ -132,10 +141,10 @@ def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool
 def skip_transaction_pause(patch: pytest.MonkeyPatch) -> None:
     """Capture the groups' states without pausing transactions first."""
 
-    async def broken(self: BackupCreator, *_: object) -> dict[object, object]:
-        return {}
+    async def broken(*_: object) -> list[object]:
+        return []
 
-    patch.setattr(BackupCreator, "_pause_transactions", broken)
+    patch.setattr(staggered, "pause_transactions", broken)
 
 
 @pytest.mark.release

@@ -8,12 +8,17 @@ from typing import NamedTuple
 import pytest
 
 from raft.host.host import Host
+from raft.types import EntryId
 from shardkv import aio
-from shardkv.backup.create import ConsistentCut, SnapshotSource
+from shardkv.backup.create import ConsistentCut, GroupCut
 from shardkv.backup.files import BackupWriter
-from shardkv.backup.rows import RowReader
+from shardkv.backup.rows import Contents, RowReader
 from shardkv.node import embedded
-from shardkv.protocol.backup import SnapshotOpened
+
+EMPTY_CUT = ConsistentCut(
+    0, 4, {0: GroupCut(bytes(16), EntryId(1, 1), 1, ("n1",), Contents(1, None, (), 0, 0))}, 3, True
+)
+"""The cut of a cluster without groups."""
 
 
 class Embedded(NamedTuple):
@@ -21,20 +26,19 @@ class Embedded(NamedTuple):
     host: Host
 
     def back_up(self, directory: Path, chunk_bytes: int = 2000) -> Path:
-        writer, sources, contents = BackupWriter(directory), {}, {}
+        writer, groups = BackupWriter(directory), {}
         for gid, replica in sorted(self.host.replicas.items()):
             capture = replica.store.capture()
-            index, term = last = capture.meta.last
+            last = capture.meta.last
             reader = RowReader(gid, last)
             writer.begin(gid)
             for chunk in capture.chunks(chunk_bytes):
                 reader.add(chunk)
                 writer.add(gid, chunk)
             writer.end(gid)
-            opened = SnapshotOpened(0, "n1", replica.uuid, index, term, term, 0, ())
-            sources[gid], contents[gid] = SnapshotSource(gid, "", opened, ("n1",)), reader.contents
-        config = contents[0].config
-        cut = ConsistentCut(config.number, len(config.shards), sources, contents, 1)
+            groups[gid] = GroupCut(replica.uuid, last, last.term, ("n1",), reader.contents)
+        config = groups[0].contents.config
+        cut = ConsistentCut(config.number, len(config.shards), groups, 1, exact=True)
         writer.finish(cut, cluster=bytes(16), made="2027-03-01T00:00:00Z")
         return directory
 

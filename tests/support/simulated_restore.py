@@ -12,7 +12,7 @@ from typing import Final
 from labrpc.transport import Address
 from raft.disk.log_store import ReplicaRecord
 from raft.ports import Rows
-from raft.types import EntryId, GroupId, GroupUuid, Index, Member, Term
+from raft.types import GroupId, GroupUuid, Index, Member, Term
 from shardctrler.machine import rewrite_restored_rows
 from shardctrler.types import CONTROLLER, GroupInfo, GroupMember, NodeAddresses, ShardConfig
 from shardkv.backup.create import BackupCreator, ConsistentCut
@@ -24,24 +24,9 @@ from shardkv.backup.restore import (
 )
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
+from tests.support.memory_backups import MemorySink
 
 TIMEOUT_SECONDS: Final = 30.0
-
-
-class _MemorySink:
-    """A `ChunkSink` that keeps each group's chunks in memory."""
-
-    def __init__(self) -> None:
-        self.chunks: dict[GroupId, list[bytes]] = {}
-
-    def begin(self, gid: GroupId) -> None:
-        self.chunks[gid] = []
-
-    def add(self, gid: GroupId, chunk: bytes) -> None:
-        self.chunks[gid].append(chunk)
-
-    def end(self, gid: GroupId) -> None:
-        assert self.chunks[gid], f"the snapshot of group {gid} has no chunks"
 
 
 async def restore_backup(
@@ -61,14 +46,14 @@ async def restore_backup(
         "the new cluster was already started"
     )
     assert new.nshards == old.nshards, "the clusters have different numbers of shards"
-    sink = _MemorySink()
+    sink = MemorySink()
     cut = await _take_backup(old, sink)
-    assert cut.sources.keys() == new.placement.keys(), "the clusters have different groups"
+    assert cut.groups.keys() == new.placement.keys(), "the clusters have different groups"
     if after_backup is not None:
         await after_backup()
     for node in old.nodes.values():
         node.kill()
-    indexes = {gid: Index(source.opened.index) for gid, source in cut.sources.items()}
+    indexes = {gid: group.last.index for gid, group in cut.groups.items()}
     new.oracle.inherit(old.oracle, indexes)
     config = await _create_first_replicas(new, cut, sink.chunks)
     async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -79,7 +64,7 @@ async def restore_backup(
             await asyncio.sleep(0.02)
 
 
-async def _take_backup(cluster: SimCluster, sink: _MemorySink) -> ConsistentCut:
+async def _take_backup(cluster: SimCluster, sink: MemorySink) -> ConsistentCut:
     # `BackupCreator` needs every node's status, which only nodes with self-healing serve already.
     if cluster.heal is None:
         for node in cluster.nodes.values():
@@ -89,7 +74,7 @@ async def _take_backup(cluster: SimCluster, sink: _MemorySink) -> ConsistentCut:
     clerk, controller = cluster.client()
     try:
         creator = BackupCreator(transport, controller, RateLimit(1e9), lambda _: None)
-        return await creator.read_cut(sink, settle_seconds=TIMEOUT_SECONDS)
+        return sink.settle(await creator.read_cut(sink, settle_seconds=TIMEOUT_SECONDS))
     finally:
         await clerk.close()
         await controller.close()
@@ -114,9 +99,8 @@ async def _create_first_replicas(
     config: ShardConfig | None = None
     # The controller comes first, because its newest configuration goes into every group's rows.
     for gid in (CONTROLLER, *groups):
-        node, opened = first_nodes[gid], cut.sources[gid].opened
-        last = EntryId(Index(opened.index), Term(opened.term))
-        term = Term(max(opened.newest_term, opened.term) + 1)
+        node, last = first_nodes[gid], cut.groups[gid].last
+        term = Term(max(cut.groups[gid].newest_term, last.term) + 1)
         bootstrap = GroupBootstrap(
             ReplicaRecord(gid, cluster.uuids[gid], BOOTSTRAP_NODE, rng.getrandbits(63)),
             Member(BOOTSTRAP_NODE, node.name, node.address),

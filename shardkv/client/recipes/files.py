@@ -37,10 +37,10 @@ permanent* (H). They hold in each of these cases:
 - A reader still has the old head. The old chunks remain for at least 15 minutes. The reader
   periodically checks whether its file was replaced, and renews them if so.
 - A collector crashes, or two run at once. Every step is idempotent.
-- A backup runs concurrently. w4 involves every group that has chunks, and no cross-group
-  transaction runs while a backup pins its snapshots. A backup that contains the head therefore
-  contains all chunks as they were after w3. c4 runs a minute after the head is gone, long after
-  those snapshots were taken.
+- A backup runs concurrently. It is normally one instant, at which (H) holds. Otherwise no
+  cross-group transaction runs while it pins its snapshots, and w4 involves every group that has
+  chunks. A backup that contains the head therefore contains all chunks as they were after w3. c4
+  runs a minute after the head is gone, long after those snapshots were taken.
 """
 
 import asyncio

@@ -60,8 +60,10 @@ admin.transfer       OPERATE  DEFERRED      audited
 admin.troubles       OPERATE  ANSWERED
 backup.close         BACKUP   DEFERRED
 backup.done          BACKUP   DEFERRED      audited
+backup.hold          BACKUP   DEFERRED
 backup.next          BACKUP   DEFERRED
 backup.open          BACKUP   DEFERRED      audited
+backup.release       BACKUP   DEFERRED
 backup.settings      BACKUP   ANSWERED
 backup.still         BACKUP   DEFERRED
 count                KEYS     DEFERRED

@@ -2,8 +2,6 @@
 
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
@@ -13,6 +11,7 @@ from shardkv.backup import files
 from shardkv.backup.files import BackupWriter
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.restore import RestoreOptions, _plan_cluster
+from tests.support.embedded_backups import EMPTY_CUT
 
 GID = GroupId(0)
 ROWS = b"rows"
@@ -28,15 +27,7 @@ def written(directory: Path) -> BackupWriter:
 
 
 def finish(writer: BackupWriter) -> None:
-    opened = SimpleNamespace(uuid=bytes(16), index=1, term=1, newest_term=1)
-    cut = SimpleNamespace(
-        number=0,
-        nshards=4,
-        nodes=3,
-        contents={GID: SimpleNamespace(rows=1, keys=0, sessions=0)},
-        sources={GID: SimpleNamespace(opened=opened, nodes=("n1",))},
-    )
-    writer.finish(cast(Any, cut), cluster=bytes(16), made="now")
+    writer.finish(EMPTY_CUT, cluster=bytes(16), made="now")
 
 
 def test_concurrent_backup_never_clears_the_first(

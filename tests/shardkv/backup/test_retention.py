@@ -2,8 +2,6 @@
 
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
@@ -15,6 +13,7 @@ from shardkv.backup.retention import DELETING, STAGING, backup_name, prune, star
 from shardkv.backup.rows import BackupDamaged
 from shardkv.cli.main import run
 from shardkv.settings.table import ConfigError
+from tests.support.embedded_backups import EMPTY_CUT
 
 GID = GroupId(0)
 DAY = 86400
@@ -23,15 +22,7 @@ DAY = 86400
 def finish(writer: BackupWriter, cluster: bytes = bytes(16)) -> Path:
     writer.begin(GID)
     writer.add(GID, b"rows")
-    opened = SimpleNamespace(uuid=bytes(16), index=1, term=1, newest_term=1)
-    cut = SimpleNamespace(
-        number=0,
-        nshards=4,
-        nodes=3,
-        contents={GID: SimpleNamespace(rows=1, keys=0, sessions=0)},
-        sources={GID: SimpleNamespace(opened=opened, nodes=("n1",))},
-    )
-    writer.finish(cast(Any, cut), cluster=cluster, made="now")
+    writer.finish(EMPTY_CUT, cluster=cluster, made="now")
     return writer.directory
 
 

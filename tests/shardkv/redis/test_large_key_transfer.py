@@ -26,8 +26,9 @@ from shardkv.redis.commands import keys
 from shardkv.redis.segment_export import SegmentExporter
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
-from tests.simulation.test_backup import Memory, keys_in
+from tests.simulation.test_backup import keys_in
 from tests.support import redis_cluster
+from tests.support.memory_backups import MemorySink
 from tests.support.redis_cluster import World, played, story
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import (
@@ -97,7 +98,7 @@ def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.M
         async with sliding_windows(world):
             for _ in range(5):
                 await asyncio.sleep(0.05)
-                memory, restored = Memory(), Keys()
+                memory, restored = MemorySink(), Keys()
                 restored.stored = keys_in(
                     await creator.read_cut(memory, settle_seconds=10.0), memory
                 )

@@ -1,0 +1,198 @@
+"""Make a *point*: one log index per group, all of them current at the same instant.
+
+1. Every leader passes a read barrier, so that no group is held for one that has no quorum.
+2. All leaders *hold* their proposals, and report their applied index (`holds.py`).
+3. Once all have replied, they are *released*. Each notes its commit index, resumes, and passes a
+   read barrier in the same term.
+4. The point is accepted only if no index has changed.
+
+**Invariant (P1): a point is the committed state at one instant.** Let T be any instant between
+steps 2 and 3. Each index was committed before T. At the release, its leader had committed nothing
+more, and the barrier shows that no other leader had (`raft/core/reads.py`). A write takes effect
+when its entry commits, and a transaction when the entry of its home shard (coordinator) does. The
+point is therefore the prefix of the store's serial order that ends at T.
+
+**Invariant (P2): no timer or clock decides whether a point is valid.** The hold only makes the
+comparison likely to succeed. A single group needs no hold, because each of its indexes was once
+current.
+
+The groups are chosen from information that may be out of date. That is safe because a point is
+also accepted only if it has the current copy of every shard (`settling.find_holders`).
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, NamedTuple, TypeVar
+
+from labrpc.errors import Refused, RpcError
+from labrpc.transport import Address
+from raft.types import EntryId, GroupId, Index, Term
+from shardctrler.types import CONTROLLER, NO_GROUP
+from shardkv.backup.cluster import ClusterAccess, Survey, TryAgain
+from shardkv.backup.settling import Unsettled, find_holders
+from shardkv.protocol.admin import BadAdmin, ReplicaStatus
+from shardkv.protocol.backup import (
+    HOLD,
+    HOLD_MS_MAX,
+    RELEASE,
+    Commits,
+    HoldGroups,
+    NamedGroup,
+    Position,
+    Positions,
+    ReleaseGroups,
+)
+
+HOLD_MS_MIN: Final = 100
+
+T = TypeVar("T")
+Reply = TypeVar("Reply", bound=tuple[Any, ...])
+
+
+class WritesContinued(TryAgain):
+    """A group committed an entry during the attempt, usually because its hold had ended."""
+
+
+class NodeTooOld(TryAgain):
+    """A leader runs a version before 0.6.0, which cannot make points."""
+
+
+class Leader(NamedTuple):
+    to: Address
+    status: ReplicaStatus
+
+
+class Point(NamedTuple):
+    """The last entry of each group, with the leader that reported it."""
+
+    entries: dict[GroupId, EntryId]
+    leaders: dict[GroupId, Leader]
+
+
+def find_leaders(survey: Survey) -> dict[GroupId, Leader]:
+    """Return the leaders of the controller, of its groups, and of groups that have yet to leave.
+
+    Raises:
+        TryAgain: A group has no leader, or a shard has no group.
+    """
+    config, directory = survey.view
+    if config.groups and (parked := config.shards_of(NO_GROUP)):
+        raise TryAgain(f"shards {list(parked)} are not assigned to any group")
+    leaders = {}
+    for gid, uuid in ((CONTROLLER, b""), *[(g, info.uuid) for g, info in config.groups.items()]):
+        if (found := survey.leader(gid, uuid)) is None:
+            raise TryAgain(f"group {gid} has no leader")
+        leaders[gid] = Leader(*found)
+    for gid, record in directory.groups.items():
+        found = None if gid in leaders else survey.leader(gid, record.uuid)
+        if found is not None and found[1].shards:
+            leaders[gid] = Leader(*found)
+    return leaders
+
+
+class PointMaker:
+    """Makes points. It asks for longer holds while short ones do not suffice."""
+
+    def __init__(self, cluster: ClusterAccess) -> None:
+        self._cluster = cluster
+        self._hold_ms = HOLD_MS_MIN
+
+    async def make(
+        self, survey: Survey, while_held: Callable[[Point], Awaitable[None]] | None = None
+    ) -> Point:
+        """Return a point, which includes every write that was acknowledged before the call.
+
+        The controller's index is read afterward, so it knows every configuration in the groups.
+
+        Args:
+            while_held: Called with the data groups' indexes during the hold, to pin snapshots.
+
+        Raises:
+            TryAgain: No point was made.
+        """
+        leaders = find_leaders(survey)
+        groups = {gid: leader for gid, leader in leaders.items() if gid != CONTROLLER}
+        positions = await self._positions(groups, 0)
+        _check_shards(survey, positions)
+        if len(groups) > 1 or while_held is not None:
+            positions = await self._hold_and_release(groups, while_held)
+            _check_shards(survey, positions)
+        positions |= await self._positions({CONTROLLER: leaders[CONTROLLER]}, 0)
+        if positions[CONTROLLER].number != survey.view.config.number:
+            raise TryAgain("the configuration changed")
+        return _point(positions, leaders)
+
+    async def _hold_and_release(
+        self, groups: dict[GroupId, Leader], while_held: Callable[[Point], Awaitable[None]] | None
+    ) -> dict[GroupId, Position]:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            positions = await self._positions(groups, HOLD_MS_MAX if while_held else self._hold_ms)
+            if while_held is not None:
+                await while_held(_point(positions, groups))
+        except TryAgain:
+            await asyncio.gather(self._release(groups), return_exceptions=True)  # Holds expire.
+            raise
+        held_ms = (loop.time() - began) * 1000
+        commits = await self._release(groups)
+        moved = [gid for gid, position in positions.items() if commits[gid] != position.index]
+        wanted_ms = 2 * (self._hold_ms if moved else held_ms)
+        self._hold_ms = min(max(round(wanted_ms), HOLD_MS_MIN), HOLD_MS_MAX)
+        if moved:
+            raise WritesContinued(f"group {moved[0]} did not pause its writes for long enough")
+        return positions
+
+    async def _positions(
+        self, leaders: Mapping[GroupId, Leader], ms: int
+    ) -> dict[GroupId, Position]:
+        async def ask(to: Address, names: tuple[NamedGroup, ...]) -> Iterable[Position]:
+            return (await self._call(to, HOLD, Positions, HoldGroups(names, ms))).groups
+
+        return await _ask_leaders(leaders, ask)
+
+    async def _release(self, leaders: Mapping[GroupId, Leader]) -> dict[GroupId, int]:
+        async def ask(to: Address, names: tuple[NamedGroup, ...]) -> Iterable[int]:
+            return (await self._call(to, RELEASE, Commits, ReleaseGroups(names))).indexes
+
+        return await _ask_leaders(leaders, ask)
+
+    async def _call(
+        self, to: Address, method: str, kind: type[Reply], request: tuple[Any, ...]
+    ) -> Reply:
+        try:
+            return await self._cluster.call(to, method, kind, request)
+        except (RpcError, BadAdmin) as error:
+            if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
+                raise NodeTooOld(f"the node at {to} runs a version before 0.6.0") from None
+            raise TryAgain(f"{to}: {error}") from None
+
+
+async def _ask_leaders(
+    leaders: Mapping[GroupId, Leader],
+    ask: Callable[[Address, tuple[NamedGroup, ...]], Awaitable[Iterable[T]]],
+) -> dict[GroupId, T]:
+    """Send one request to each node, all at once, and wait for every outcome."""
+    by_node: dict[Address, list[NamedGroup]] = {}
+    for gid, (to, status) in leaders.items():
+        by_node.setdefault(to, []).append(NamedGroup(gid, status.uuid))
+    calls = [ask(to, tuple(names)) for to, names in by_node.items()]
+    replies = await asyncio.gather(*calls, return_exceptions=True)
+    found: dict[GroupId, T] = {}
+    for names, reply in zip(by_node.values(), replies, strict=True):
+        if isinstance(reply, BaseException):
+            raise reply
+        found.update(zip([GroupId(name.gid) for name in names], reply, strict=True))
+    return found
+
+
+def _check_shards(survey: Survey, positions: Mapping[GroupId, Position]) -> None:
+    try:
+        find_holders(survey.view.config, {gid: one.shards for gid, one in positions.items()})
+    except Unsettled as error:
+        raise TryAgain(str(error)) from None
+
+
+def _point(positions: Mapping[GroupId, Position], leaders: dict[GroupId, Leader]) -> Point:
+    entries = {gid: EntryId(Index(one.index), Term(one.term)) for gid, one in positions.items()}
+    return Point(entries, leaders)

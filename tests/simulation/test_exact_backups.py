@@ -1,0 +1,313 @@
+"""Tests that a backup is one instant, and that making a point never harms the cluster."""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.sim.loop import run
+from shardctrler.errors import ShardCtrlerError
+from shardctrler.types import ShardConfig, ShardId
+from shardkv.backup import holds
+from shardkv.backup.cluster import TryAgain
+from shardkv.backup.create import BackupFailed
+from shardkv.backup.points import PointMaker, WritesContinued
+from shardkv.backup.settling import Unsettled, find_holders
+from shardkv.limits import KIB
+from shardkv.protocol.backup import (
+    HOLD,
+    HOLD_MS_MAX,
+    RELEASE,
+    Commits,
+    HoldGroups,
+    NamedGroup,
+    Positions,
+    ReleaseGroups,
+)
+from shardkv.protocol.commands import Finish
+from shardkv.protocol.recovery import ShardState
+from shardkv.statemachine.phases import Phase
+from shardkv.types import Put
+from tests.support.backup_runs import Scene, quiet_cluster, turmoil
+from tests.support.memory_backups import MemorySink, check_point, instant_of
+from tests.support.seeds import some
+
+G1 = (NamedGroup(1, b""),)
+
+
+async def checked_backup(scene: Scene, seen: Counter[str]) -> dict:
+    sink = MemorySink()
+    cut = await scene.creator().read_cut(sink, settle_seconds=3.0)
+    contents = cut.contents.values()
+    seen["prepared"] += any(found.prepared for found in contents)
+    seen.update({phase.name for found in contents for _, phase in found.phases})
+    keys = sink.keys(sink.settle(cut))
+    if cut.exact:
+        check_point(scene.cluster, {gid: one.last.index for gid, one in cut.groups.items()}, keys)
+        seen["exact"] += 1
+    return keys
+
+
+def backups_in_turmoil(seed: int) -> Counter[str]:
+    async def main() -> Counter[str]:
+        seen = Counter[str]()
+        async with quiet_cluster(f"exact/{seed}") as scene, turmoil(scene):
+            for _ in range(12):
+                with suppress(BackupFailed, ShardCtrlerError):
+                    await checked_backup(scene, seen)
+                await asyncio.sleep(0.1)
+        return seen
+
+    return run(main(), seed=f"exact/{seed}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", some(range(8)))
+def test_a_backup_under_faults_is_the_state_at_one_instant(seed: int) -> None:
+    assert backups_in_turmoil(seed)["exact"] > 0
+
+
+def in_quiet_cluster(test):
+    async def main() -> None:
+        async with quiet_cluster(test.__name__) as scene:
+            await test(scene)
+
+    def in_virtual_time() -> None:
+        run(main(), seed=test.__name__)
+
+    return in_virtual_time
+
+
+def key_in(scene: Scene, gid: int, stem: bytes = b"key") -> bytes:
+    keys = (b"%b %d" % (stem, number) for number in range(1000))
+    return next(key for key in keys if scene.kv.config.owner(scene.kv.shard_of(key)) == gid)
+
+
+async def hold(scene: Scene, ms: int = HOLD_MS_MAX) -> Positions:
+    to = scene.cluster.leader(1).address
+    return await scene.access().call(to, HOLD, Positions, HoldGroups(G1, ms))
+
+
+async def seconds_to_put(scene: Scene) -> float:
+    began = asyncio.get_running_loop().time()
+    await scene.kv.put(key_in(scene, 1), b"")
+    return asyncio.get_running_loop().time() - began
+
+
+@pytest.mark.slow
+@in_quiet_cluster
+async def test_a_backup_does_not_wait_for_a_migration_in_any_phase(scene: Scene) -> None:
+    await scene.kv.put_many({b"{moving} %d" % number: bytes(100 * KIB) for number in range(4)})
+    shard, seen = scene.kv.shard_of(b"moving"), Counter[str]()
+    for phase in (Phase.ARRIVING, Phase.MOVING, Phase.LEAVING):
+        source = (await scene.controller.newest()).config.owner(shard)
+        moving = asyncio.ensure_future(scene.controller.move(shard, 3 - source))
+        servers = [*scene.cluster.servers(1), *scene.cluster.servers(2)]
+        while not any(one.machine.record(shard).phase is phase for one in servers):  # noqa: ASYNC110
+            await asyncio.sleep(0.0001)
+        for server in servers:
+            server.rsm.pause_proposals()  # until the backup's release
+
+        assert b"{moving} 3" in await checked_backup(scene, seen)
+
+        await moving
+        await asyncio.sleep(2)
+    assert all(seen[name] for name in ("ARRIVING", "MOVING", "LEAVING")), seen
+    assert seen["exact"] == 3
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_prepared_transaction_follows_its_commit_record(is_committed: bool) -> None:
+    """The transaction is so large that each participant holds several pieces of it."""
+
+    async def main() -> None:
+        async with quiet_cluster("prepared") as scene:
+            await scene.kv.txn([], [Put(key_in(scene, gid), b"") for gid in (1, 2)])
+            await asyncio.sleep(3)
+            keys = [key_in(scene, gid, b"%d" % n) for gid in (1, 2) for n in range(2)]
+            machines = [m for gid in (1, 2) for m in scene.cluster.machines(gid)]
+            writing = asyncio.ensure_future(
+                scene.kv.txn([], [Put(key, bytes(600 * KIB)) for key in keys], timeout=60)
+            )
+            state = "commit_records" if is_committed else "prepared_parts"
+            while not any(list(getattr(machine, state)()) for machine in machines):  # noqa: ASYNC110
+                await asyncio.sleep(0.0001)
+            for server in [*scene.cluster.servers(1), *scene.cluster.servers(2)]:
+                server.rsm.pause_proposals()  # until the backup's release
+
+            found = await checked_backup(scene, seen := Counter())
+
+            assert (seen["exact"], seen["prepared"]) == (1, 1)
+            assert [key in found for key in keys] == [is_committed] * len(keys)
+            await writing
+
+    run(main(), seed="prepared")
+
+
+def state(phase: Phase, number: int = 2, taken_in: int = 1, peer: int = 0) -> list[ShardState]:
+    return [ShardState(0, phase, number, taken_in, peer)]
+
+
+@pytest.mark.parametrize(
+    ("states", "holder"),
+    [
+        ({1: state(Phase.MOVING, peer=2), 2: state(Phase.ARRIVING, 2, 0, 1)}, 1),
+        ({1: state(Phase.LEAVING, peer=2), 2: state(Phase.ARRIVING, 2, 0, 1)}, 1),
+        ({1: state(Phase.LEAVING, peer=2), 2: state(Phase.SERVING, 2, 2)}, 2),
+        (
+            {
+                1: state(Phase.LEAVING, peer=2),
+                2: state(Phase.LEAVING, 3, 2, peer=3),
+                3: state(Phase.ARRIVING, 3, 0, 2),
+            },
+            2,
+        ),
+        ({1: state(Phase.LEAVING, peer=2)}, None),
+        ({1: state(Phase.LEAVING, peer=2), 2: state(Phase.ABSENT, 3, 2)}, None),
+        ({1: state(Phase.SERVING), 2: state(Phase.SERVING)}, None),
+        ({1: state(Phase.PARKED), 2: []}, None),
+    ],
+)
+def test_a_shard_is_taken_from_its_only_current_copy(states, holder: int | None) -> None:
+    config = ShardConfig(3, (2,), {2: None})
+    if holder is None:
+        with pytest.raises(Unsettled, match="shard 0"):
+            find_holders(config, states)
+    else:
+        assert find_holders(config, states) == [holder]
+
+
+@in_quiet_cluster
+async def test_a_write_between_hold_and_release_voids_the_point(scene: Scene) -> None:
+    async def outlast_the_hold(_) -> None:
+        await scene.kv.put(key_in(scene, 1), b"")
+
+    with pytest.raises(WritesContinued, match="group 1"):
+        await PointMaker(scene.access()).make(await scene.access().survey(), outlast_the_hold)
+
+
+@in_quiet_cluster
+async def test_a_snapshot_must_have_the_index_of_the_point(scene: Scene) -> None:
+    creator = scene.creator()
+    make = creator._points.make
+
+    async def pin_too_late(survey, while_held):
+        point = await make(survey)
+        await scene.kv.put(key_in(scene, 1), b"")
+        await while_held(point._replace(entries={g: point.entries[g] for g in (1, 2)}))
+        return point
+
+    creator._points.make = pin_too_late
+
+    assert not (await creator.read_cut(MemorySink(), settle_seconds=5)).exact
+
+
+@in_quiet_cluster
+async def test_a_leader_without_a_quorum_confirms_nothing(scene: Scene) -> None:
+    leader = scene.cluster.leader(1)
+    scene.cluster.network.isolate(leader.address, [n.address for n in scene.cluster.nodes.values()])
+
+    with pytest.raises(Refused, match="group 1"):
+        await scene.access().call(leader.address, RELEASE, Commits, ReleaseGroups(G1))
+
+
+@in_quiet_cluster
+async def test_a_leader_that_is_replaced_during_its_barrier_confirms_nothing(scene: Scene) -> None:
+    """As a follower it can pass the barrier, although its noted commit index is stale."""
+    leader = scene.cluster.leader(1)
+    rsm, replica = leader.assembly.state_machine(1), leader.host.replicas[1]
+    read = rsm.read
+
+    async def read_after_a_transfer() -> None:
+        replica.transfer_leadership(replica.core.best_successor())
+        await asyncio.sleep(0.5)
+        await read()
+
+    rsm.read = read_after_a_transfer
+
+    with pytest.raises(Refused, match="leader of group 1 has changed"):
+        await scene.access().call(leader.address, RELEASE, Commits, ReleaseGroups(G1))
+
+
+@in_quiet_cluster
+async def test_a_hold_ends_by_itself_however_often_it_is_requested(scene: Scene) -> None:
+    async def keep_asking() -> None:
+        for _ in range(8):
+            await hold(scene, 60_000)
+            await asyncio.sleep(0.03)
+
+    await hold(scene, 60_000)
+    seconds, _ = await asyncio.gather(seconds_to_put(scene), keep_asking())
+
+    assert holds.HOLD_SECONDS_MAX / 2 < seconds < holds.HOLD_SECONDS_MAX + 0.05
+
+
+@in_quiet_cluster
+async def test_holds_take_a_bounded_share_of_the_time(scene: Scene) -> None:
+    loop, delays = asyncio.get_running_loop(), []
+    began = loop.time()
+    while loop.time() < began + 5:
+        await hold(scene, 100)
+        delays.append(await seconds_to_put(scene))
+        await asyncio.sleep(0.1)
+
+    held = sum(delay > 0.08 for delay in delays) * 0.1
+    assert holds.BURST_SECONDS / 2 < held <= holds.BURST_SECONDS + 5 * holds.HOLD_SHARE
+    point = await PointMaker(scene.access()).make(await scene.access().survey())
+    instant_of(scene.cluster, {gid: entry.index for gid, entry in point.entries.items()})
+
+
+@in_quiet_cluster
+async def test_a_hold_also_stops_bulk_entries_and_ends_with_leadership(scene: Scene) -> None:
+    leader = scene.cluster.leader(1)
+    rsm, replica = leader.assembly.state_machine(1), leader.host.replicas[1]
+    [position] = (await hold(scene)).groups
+    command = Finish(ShardId(0), None, False)
+    outcome = leader.context.run(rsm.submit_entry, [b"never proposed"], [command])
+    await asyncio.sleep(0.02)
+    assert replica.core.log.last.index == position.index
+
+    leader.context.run(replica.transfer_leadership, replica.core.best_successor())
+    [error] = await asyncio.wait_for(outcome, 0.1)
+
+    assert type(error).__name__ == "NotLeader"
+
+
+@in_quiet_cluster
+async def test_no_group_is_held_while_another_has_no_quorum(scene: Scene) -> None:
+    access = scene.access()
+    survey, leader = await access.survey(), scene.cluster.leader(2)
+    leader.assembly.state_machine(2).read = asyncio.Event().wait
+    making = asyncio.ensure_future(PointMaker(access).make(survey))
+
+    while not making.done():
+        assert await seconds_to_put(scene) < 0.05
+        await asyncio.sleep(0.05)
+
+    with pytest.raises(TryAgain, match="group 2"):
+        await making
+
+
+@pytest.mark.parametrize("obstacle", ["before 0.6.0", "did not pause its writes"])
+def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
+    async def main() -> None:
+        async with quiet_cluster("inexact") as scene:
+            call, lines, sink = scene.transport.call, [], MemorySink()
+
+            async def hindered(to, method, body, *, timeout):
+                if method == RELEASE:
+                    await scene.kv.put_many({key_in(scene, gid): b"" for gid in (1, 2)})
+                is_unknown = method == HOLD and "0.6.0" in obstacle
+                return await call(to, "unknown" if is_unknown else method, body, timeout=timeout)
+
+            scene.transport.call = hindered
+
+            cut = await scene.creator(lines.append).read_cut(sink, settle_seconds=10)
+
+            assert not cut.exact
+            assert b"first 1" in sink.keys(sink.settle(cut))
+            assert any("not one instant" in line and obstacle in line for line in lines)
+
+    run(main(), seed="inexact")
