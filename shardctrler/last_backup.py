@@ -1,6 +1,6 @@
-"""The time of the cluster's last successful backup.
+"""The times of the cluster's last successful backup, and of its continuous backup's last point.
 
-It is stored in a reserved directory record, as the replication factors are
+Each is stored in a reserved directory record, as the replication factors are
 (`replication_factor.py`). It therefore survives restarts and failovers, reaches every node, and is
 preserved by controller replicas of every version. A restore drops it.
 """
@@ -13,27 +13,38 @@ from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _LAST_BACKUP: Final = GroupId(RECOVERY_MARKER_GID + 128)
+_LAST_POINT: Final = GroupId(RECOVERY_MARKER_GID + 129)
 
 
 def last_backup_time(directory: Directory) -> int:
     """Return the recorded time in seconds since the epoch, or 0 if there is none."""
-    record = directory.groups.get(_LAST_BACKUP)
+    return _recorded(directory, _LAST_BACKUP)
+
+
+def last_point_time(directory: Directory) -> int:
+    """Like `last_backup_time`, but count only the points of continuous backups."""
+    return _recorded(directory, _LAST_POINT)
+
+
+def _recorded(directory: Directory, gid: GroupId) -> int:
+    record = directory.groups.get(gid)
     return 0 if record is None else record.version
 
 
-def record_backup_command(view: View, seconds: int) -> Adopt | None:
+def record_backup_command(view: View, seconds: int, *, is_point: bool = False) -> Adopt | None:
     """Return the command that records the time, or None if it is already recorded.
 
     An earlier time replaces a later one. Otherwise a single reading of a wrong clock could hide
     missing backups for years.
     """
     config, directory = view
-    if last_backup_time(directory) == seconds:
+    gids = (_LAST_BACKUP, _LAST_POINT) if is_point else (_LAST_BACKUP,)
+    if all(_recorded(directory, gid) == seconds for gid in gids):
         return None
-    groups = {_LAST_BACKUP: GroupRecord(RETIRED, seconds, ())}  # `Adopt` keeps all other records.
+    groups = dict.fromkeys(gids, GroupRecord(RETIRED, seconds, ()))  # `Adopt` keeps all others.
     return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
 
 
 def is_backup_record_command(command: Adopt) -> bool:
     """Return whether a command was built by `record_backup_command`."""
-    return list(command.view.directory.groups) == [_LAST_BACKUP]
+    return list(command.view.directory.groups) in ([_LAST_BACKUP], [_LAST_BACKUP, _LAST_POINT])

@@ -84,6 +84,7 @@ NOT_SIMULATED: Final = (
     "shardkv/cli/*",
     "shardkv/admin/cluster_init.py",
     "shardkv/backup/files.py",
+    "shardkv/backup/history/targets.py",
     "shardkv/backup/replication.py",
     "shardkv/backup/restore.py",
     "shardkv/client/calling_thread.py",

@@ -32,6 +32,7 @@ from raft.host.background import start_supervised_task
 from raft.host.deadlines import NEVER, DeadlineQueue
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
+from raft.host.log_retention import LogRetention
 from raft.host.pacing import Pacer
 from raft.host.quiescence import QuiescentRaft
 from raft.host.replica import Replica
@@ -167,6 +168,7 @@ class Host:
         self._shared_timeout = SharedElectionTimeout(Random(rng.random()))
         self._boot = boot
         self._loop = asyncio.get_running_loop()
+        self.log_retention = LogRetention(log_store, self._loop.time)
         self._due: dict[Replica, None] = {}  # ordered set of replicas with pending work
         self._turn_scheduled = False
         self._applying: dict[Replica, None] = {}  # ordered set of replicas with entries to apply
@@ -672,7 +674,8 @@ class Host:
     def _compaction_limit(self, replica: Replica) -> Index:
         """Return the highest index that may be compacted once it is durably applied."""
         bytes_max = self._log_bytes_max(replica) // 2
-        return self._log_store.tail_start(replica.gid, self._compaction.keep_entries, bytes_max)
+        index = self._log_store.tail_start(replica.gid, self._compaction.keep_entries, bytes_max)
+        return self.log_retention.limit(replica.gid, index)
 
     async def compact(self) -> None:
         """Flush the data once for all groups, then compact each log up to its flushed index."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from raft.disk.log_store import LogStore
+from raft.host.log_retention import LogRetention
 from raft.host.replica import Replica
 from raft.types import GroupId, Index
 
@@ -28,6 +29,7 @@ class LogTrimmer:
     Args:
         replicas: The running replicas, which the host keeps up to date.
         flush: Makes everything that the replicas have applied durable.
+        retention: The entries that readers outside the groups still need.
     """
 
     def __init__(
@@ -35,7 +37,9 @@ class LogTrimmer:
         replicas: Mapping[GroupId, Replica],
         log_store: LogStore,
         flush: Callable[[], Awaitable[None]],
+        retention: LogRetention,
     ) -> None:
+        self._retention = retention
         self._replicas = replicas
         self._log_store = log_store
         self._flush = flush
@@ -74,6 +78,7 @@ class LogTrimmer:
         gid, store = replica.gid, self._log_store
         matches = [one.match for id, one in replica.core.progress.items() if id != replica.id]
         end = min(replica.applied, store.tail_start(gid, TAIL_ENTRIES, TAIL_BYTES), *matches)
+        end = self._retention.limit(gid, end)
         if end <= store.start(gid).last.index or store.bytes_up_to(gid, end) < TRIM_BYTES_MIN:
             return None
         return end

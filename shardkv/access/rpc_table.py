@@ -157,6 +157,11 @@ RPCS: Final[Mapping[str, Rpc]] = {
     # Backup
     backup.HOLD: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.RELEASE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.LOG: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.RETAIN: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.POINT_DONE: Rpc(
+        AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Nothing
+    ),
     backup.PAUSE_TRANSACTIONS: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(
         AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot

@@ -344,21 +344,25 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
             raise BackupDamaged(
                 f"{group.name}: has {size} bytes, but the manifest says {group.bytes}"
             )
-        digest = hashlib.sha256()
-        head = file.read(len(HEADER))
-        digest.update(head)
-        if head != HEADER:
-            raise BackupDamaged(f"{group.name}: invalid backup file header")
-        while prefix := file.read(LENGTH.size):
-            length = LENGTH.unpack(prefix)[0] if len(prefix) == LENGTH.size else -1
-            chunk = file.read(length) if 0 <= length <= CHUNK_BYTES_MAX else b""
-            if len(chunk) != length:
-                raise BackupDamaged(f"{group.name}: damaged: invalid chunk length")
-            digest.update(prefix)
-            digest.update(chunk)
-            yield chunk
-        if digest.hexdigest() != group.sha256:
-            raise BackupDamaged(f"{group.name}: damaged: the hash does not match the manifest")
+        yield from chunks_in(file, group.name, group.sha256)
+
+
+def chunks_in(file: IO[bytes], name: str, sha256: str) -> Iterator[bytes]:
+    """Like `read_chunks`, for an open file."""
+    head = file.read(len(HEADER))
+    digest = hashlib.sha256(head)
+    if head != HEADER:
+        raise BackupDamaged(f"{name}: invalid backup file header")
+    while prefix := file.read(LENGTH.size):
+        length = LENGTH.unpack(prefix)[0] if len(prefix) == LENGTH.size else -1
+        chunk = file.read(length) if 0 <= length <= CHUNK_BYTES_MAX else b""
+        if len(chunk) != length:
+            raise BackupDamaged(f"{name}: damaged: invalid chunk length")
+        digest.update(prefix)
+        digest.update(chunk)
+        yield chunk
+    if digest.hexdigest() != sha256:
+        raise BackupDamaged(f"{name}: damaged: the hash does not match the recorded one")
 
 
 def open_regular_file(path: Path) -> IO[bytes]:

@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 from raft import file_checks
 from shardkv.backup import files
 from shardkv.backup import manifest as manifests
+from shardkv.backup.history.segments import SERIES_NAME
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.rows import BackupDamaged
 from shardkv.datadir.cluster_file import sync_directory
@@ -78,8 +79,14 @@ def start_backup(parent: Path, now: float) -> files.BackupWriter:
     return files.BackupWriter(parent / backup_name(now), staging=STAGING)
 
 
+def is_history(directory: Path) -> bool:
+    """Return whether a directory has a series that `--follow` wrote."""
+    names = (path.name for path in directory.iterdir()) if file_checks.is_dir(directory) else ()
+    return any(map(SERIES_NAME.fullmatch, names))
+
+
 def check_single_backup(directory: Path) -> None:
-    """Raise `BackupDamaged`, naming the backups, if `directory` is one that `--keep` writes to.
+    """Raise `BackupDamaged`, naming the backups, if `--keep` or `--follow` writes to `directory`.
 
     The caller must choose, because the names may come from a wrong clock or from several clusters.
     """
@@ -92,6 +99,11 @@ def check_single_backup(directory: Path) -> None:
         raise BackupDamaged(
             f"{quoted(str(directory))} is a directory of backups; specify one of those inside it "
             f"(newest first): {names}{more}"
+        )
+    if is_history(directory):
+        raise BackupDamaged(
+            f"{quoted(str(directory))} is the history of a continuous backup; first turn one of "
+            "its points into a backup with `shardkv backup extract`"
         )
 
 

@@ -1,4 +1,4 @@
-"""The node side of a backup: pin a snapshot of a replica and stream it in chunks.
+"""The node side of a backup: pin a snapshot of a replica and stream it in chunks, or its log.
 
 Pinning a snapshot copies nothing, but it costs disk space because the database must retain old
 rows. A snapshot is therefore released after `IDLE_SECONDS` without a read, and a node pins at most
@@ -15,22 +15,26 @@ from collections.abc import Iterator
 from random import Random
 from typing import Final, Protocol
 
+import msgpack
+
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
-from raft.types import GroupId
+from raft.types import GroupId, Index
 from shardkv.backup.holds import Holds, LocalGroup, barrier_timeout
-from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
     HOLD,
+    LOG,
     NEXT,
     OPEN,
     PAUSE_TRANSACTIONS,
     RELEASE,
+    RETAIN,
     CloseSnapshot,
     HoldGroups,
     LeaderState,
@@ -39,13 +43,17 @@ from shardkv.protocol.backup import (
     NextChunk,
     OpenSnapshot,
     PauseTransactions,
+    ReadLog,
     ReleaseGroups,
+    RetainLogs,
     SnapshotClosed,
     SnapshotOpened,
 )
 
 STREAMS_MAX: Final = 128
 """The maximum number of snapshots that a node pins at once."""
+PAGE_BYTES: Final = 256 * 1024
+"""The size of the entries in a reply to `backup.log`, although it has at least one."""
 IDLE_SECONDS: Final = 60.0
 
 
@@ -113,6 +121,8 @@ class BackupService:
         transport.serve(OPEN, rpc_handler(OpenSnapshot, self._handle_open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
+        transport.serve(LOG, rpc_handler(ReadLog, self._handle_read_log))
+        transport.serve(RETAIN, rpc_handler(RetainLogs, self._handle_retain))
 
     def close(self) -> None:
         """Release all snapshots, and end any hold."""
@@ -193,6 +203,31 @@ class BackupService:
     async def _handle_close(self, request: CloseSnapshot) -> SnapshotClosed:
         self._release_stream(request.stream)
         return SnapshotClosed()
+
+    async def _handle_read_log(self, request: ReadLog) -> bytes:
+        """Return applied entries, which are committed and thus the same on every replica."""
+        replica = self._find(NamedGroup(request.gid, request.uuid)).replica
+        log, after = replica.core.log, Index(request.index)
+        if replica.installing:
+            raise Refused("UNAVAILABLE", "the replica is installing a snapshot")
+        if after < log.start.last.index:
+            raise Refused("OUT_OF_RANGE", f"the entry after {after} has been compacted")
+        if after <= replica.applied and log.term(after) != request.term:
+            raise Refused("OUT_OF_RANGE", f"entry {after} has another term")
+        end = min(replica.applied, request.until or replica.applied)
+        entries = log.slice(Index(after + 1), Index(end + 1), PAGE_BYTES) if after < end else ()
+        page: bytes = msgpack.packb(entries)
+        return page
+
+    async def _handle_retain(self, request: RetainLogs) -> Nothing:
+        uuids = {record.gid: record.uuid for record in self._host.records()}
+        positions = {
+            GroupId(gid): Index(index)
+            for gid, uuid, index in request.logs
+            if uuids.get(GroupId(gid)) == uuid
+        }
+        self._host.log_retention.retain(request.reader, positions)
+        return Nothing()
 
     def _release_stream(self, number: int) -> None:
         stream = self._streams.pop(number, None)

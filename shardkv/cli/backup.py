@@ -16,13 +16,15 @@ from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.admin.cluster_init import NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files, retention
-from shardkv.backup.cluster import CALL_SECONDS
 from shardkv.backup.completion import report_completion
 from shardkv.backup.create import BackupCreator
+from shardkv.backup.history.catalog import EVERY_SECONDS_MAX
+from shardkv.backup.history.times import EXAMPLES
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.snapshot_file import settle_files
-from shardkv.cli.connection import ClusterConnection, connect_controller
-from shardkv.cli.hinted_writes import backup_warnings, prefixes_of
+from shardkv.cli.backup_settings import fetch_settings, report
+from shardkv.cli.connection import connect_controller
+from shardkv.cli.hinted_writes import backup_warnings
 from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
@@ -34,10 +36,6 @@ from shardkv.cli.request import (
     print_json,
     run,
 )
-from shardkv.diagnosis.ask_nodes import try_call
-from shardkv.protocol.backup import SETTINGS, NodeSettings
-from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
-from shardkv.settings.backup_settings import BackupSettings, merge_settings
 from shardkv.util.backoff import RateLimit
 
 MIB: Final = 1024 * 1024
@@ -49,7 +47,10 @@ RATE_MAX: Final = 10_000
 KEEP_MAX: Final = 100_000
 WAIT_SECONDS: Final = 30.0
 PROGRESS_SECONDS: Final = 1.0
-VERIFY: Final = "verify"
+EVERY_DEFAULT: Final = 10.0
+KEEP_DAYS_MAX: Final = 36_500
+ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_DIR")}
+"""The arguments of each action."""
 
 
 @click.command(
@@ -59,9 +60,12 @@ Examples:
   shardkv backup ./backup-1 --rate 8 --wait 120
   shardkv backup ./backups --keep 7
   shardkv backup verify ./backup-1
+  shardkv backup ./history --follow --keep-days 7
+  shardkv backup list ./history
+  shardkv backup extract ./history ./backup-2 --at '14:03 UTC'
 """
 )
-@click.argument("words", nargs=-1, required=True, metavar="[verify] DIR")
+@click.argument("words", nargs=-1, required=True, metavar="[verify|list|extract] DIR [NEW_DIR]")
 @click.option(
     "--rate",
     type=BoundedInt(1, RATE_MAX),
@@ -84,9 +88,36 @@ Examples:
     metavar="COUNT",
     help="Write a timestamped backup inside DIR, then delete all but the newest COUNT.",
 )
+@click.option("--follow", is_flag=True, help="Back up continuously, until SIGINT or SIGTERM.")
+@single_option(
+    "--every",
+    type=Seconds(EVERY_SECONDS_MAX),
+    metavar="SECONDS",
+    help=f"With --follow, the interval between points, from 1 s.  [default: {EVERY_DEFAULT:g}]",
+)
+@single_option(
+    "--keep-days",
+    type=BoundedInt(1, KEEP_DAYS_MAX),
+    metavar="DAYS",
+    help="With --follow, delete what is not needed for the last DAYS.  [default: keep all]",
+)
+@single_option(
+    "--at",
+    metavar="TIME",
+    help=f"With `extract`, take the newest point not after TIME, such as {EXAMPLES}.  "
+    "[default: the newest point]",
+)
 @cluster_options
 def backup(
-    request: Request, words: tuple[str, ...], rate: int, wait: float, keep: int | None
+    request: Request,
+    words: tuple[str, ...],
+    rate: int,
+    wait: float,
+    keep: int | None,
+    follow: bool,
+    every: float | None,
+    keep_days: int | None,
+    at: str | None,
 ) -> None:
     """Back up a running cluster to DIR, which must be new or empty.
 
@@ -99,26 +130,65 @@ def backup(
     an old backup cannot be deleted, the command warns but exits with status 0, so that a scheduler
     does not repeat it. The run is then not recorded for monitoring, so the backup alerts fire.
 
-    With `verify`, check the integrity of an existing backup and summarize its contents. This does
-    not need a cluster.
+    With --follow, DIR holds a history: snapshots, the writes after them, and a point every few
+    seconds. `list` shows its points, gaps and prefix deletes. `extract` turns a point into an
+    ordinary backup in NEW_DIR, for `shardkv restore` or `shardkv export --from`.
+
+    With `verify`, check the integrity of a backup, or replay a whole history. `verify`, `list` and
+    `extract` do not need a cluster.
     """
-    verifying = words[0] == VERIFY
-    rest = words[1:] if verifying else words
-    if len(rest) != 1 or not rest[0]:  # Use `./verify` for a directory with that name.
-        raise click.UsageError(
-            "expected exactly one DIR: `shardkv backup DIR` or `shardkv backup verify DIR`"
-        )
-    if rest[0] == "-":
+    action, places = _parse_words(words)
+    for flag, is_given, is_allowed, form in (
+        ("--keep", keep is not None, not (action or follow), "a single backup"),
+        ("--follow", follow, not action, "`shardkv backup DIR`"),
+        ("--every", every is not None, follow, "--follow"),
+        ("--keep-days", keep_days is not None, follow, "--follow"),
+        ("--at", at is not None, action == "extract", "`extract`"),
+    ):
+        if is_given and not is_allowed:
+            other = f"`{action}`" if action else "--follow" if follow else "a single backup"
+            raise click.UsageError(f"{flag} cannot be combined with {other}; it is for {form}")
+    if every is not None and every < 1:
+        raise click.UsageError("--every must be at least 1 second")
+    directory = PathType().convert(places[-1], None, None)
+    if not (action or follow):
+        _back_up_once(request, directory, rate, wait, keep)
+    elif action == "verify" and not retention.is_history(directory):
+        retention.check_single_backup(directory)
+        _print_summary(request, directory, files.verify(directory, report)[0])
+    else:
+        from shardkv.cli import backup_history  # Imported lazily because it loads LevelDB.
+
+        if follow:
+            backup_history.follow(request, places[0], rate, every or EVERY_DEFAULT, keep_days)
+        elif action == "extract":
+            _print_summary(request, directory, backup_history.extract(places[0], directory, at))
+        elif action == "list":
+            backup_history.list_points(request, places[0])
+        else:
+            backup_history.verify(request, places[0])
+
+
+def _parse_words(words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Return the action, or "" to take a backup, and its arguments."""
+    # Earlier versions had only `verify`, so a lone `list` or `extract` still names a directory.
+    has_action = words[0] == "verify" or (words[0] in ACTIONS and len(words) > 1)
+    action, places = (words[0], words[1:]) if has_action else ("", words)
+    expected = ACTIONS.get(action, ("DIR",))
+    if len(places) != len(expected) or not all(places):
+        forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
+        count = "exactly one DIR" if len(expected) == 1 else "DIR and NEW_DIR"
+        raise click.UsageError(f"expected {count}: `shardkv backup DIR`, {', '.join(forms)}")
+    if "-" in places:
         raise click.UsageError(
             "a backup must be a directory; to write to a pipe, use `shardkv export '' -`"
         )
-    directory = PathType().convert(rest[0], None, None)
-    if verifying:
-        if keep is not None:
-            raise click.UsageError("--keep cannot be combined with `verify`")
-        retention.check_single_backup(directory)
-        _print_summary(request, directory, files.verify(directory, _report)[0])
-        return
+    return action, places
+
+
+def _back_up_once(
+    request: Request, directory: Path, rate: int, wait: float, keep: int | None
+) -> None:
     if keep is None:
         writer = files.BackupWriter(directory.absolute())
     else:
@@ -138,17 +208,17 @@ async def _take_backup(
     async with connect_controller(request, "backup") as (client, conn):
         conn.require_backup_permission()
         for line in await backup_warnings(conn):
-            _report(line)
-        settings = await _fetch_settings(conn)
+            report(line)
+        settings = await fetch_settings(conn)
         creator = BackupCreator(
-            conn.transport, client, RateLimit(rate * MIB), _report, _yield_cpu_to_nodes
+            conn.transport, client, RateLimit(rate * MIB), report, _yield_cpu_to_nodes
         )
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
             created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             if cut.unsettled:
-                _report("finishing the migrations and transactions that were in progress")
+                report("finishing the migrations and transactions that were in progress")
                 cut = settle_files(writer, cut)
             manifest = writer.finish(cut, cluster=conn.cluster, made=created, settings=settings)
         finally:
@@ -165,7 +235,7 @@ async def _take_backup(
         else:
             why = await report_completion(conn.transport, nodes)
         if why:
-            _report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
+            report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned
 
 
@@ -177,43 +247,8 @@ def _yield_cpu_to_nodes() -> None:
 async def _prune(newest: Path, keep: int) -> retention.Pruned:
     pruned = await asyncio.to_thread(retention.prune, newest, keep)
     for line in (*pruned.skipped, *pruned.failed):
-        _report(line)
+        report(line)
     return pruned
-
-
-async def _fetch_settings(conn: ClusterConnection) -> BackupSettings | None:
-    """Fetch the settings that a restore carries over, or None if no node reports any."""
-    found = await conn.survey()
-    nodes = {status.client: name for name, status in found.seen.items() if status is not None}
-
-    async def settings_at(to: str) -> tuple[BackupSettings | None, BackupSettings | None]:
-        reply = await try_call(conn.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
-        if reply is not None:
-            return dict(reply.items), None
-        hints = await try_call(
-            conn.transport, to, HINT_STATUS, HintQueueStatus, seconds=CALL_SECONDS
-        )
-        return None, None if hints is None else {"keep_writes": prefixes_of([hints])}
-
-    answers = await asyncio.gather(*map(settings_at, nodes))
-    full = [one for one, _ in answers if one is not None]
-    partial = [one for _, one in answers if one is not None]
-    if not full:
-        recorded = "only keep_writes is" if partial else "no settings are"
-        _report(
-            f"{recorded} recorded: nodes older than version 0.4.0 do not report their other "
-            "settings"
-        )
-    elif any(one != full[0] for one in full):
-        _report(
-            "the nodes have different settings; `backup verify --json` shows which ones were "
-            "recorded"
-        )
-    if not full and not partial:
-        return None
-    # An older node contributes its prefixes but does not influence the other settings.
-    common = merge_settings(full)
-    return merge_settings([common, *({**common, **one} for one in partial)])
 
 
 async def _report_bytes_read(creator: BackupCreator) -> None:
@@ -223,11 +258,7 @@ async def _report_bytes_read(creator: BackupCreator) -> None:
         await asyncio.sleep(PROGRESS_SECONDS)
         if creator.bytes != reported:
             reported = creator.bytes
-            _report(f"{reported / MIB:.0f} MiB")
-
-
-def _report(line: str) -> None:
-    click.echo(f"shardkv backup: {line}", err=True)
+            report(f"{reported / MIB:.0f} MiB")
 
 
 def _print_summary(

@@ -32,6 +32,8 @@ log = logging.getLogger("shardkv.disk_space")
 CHECK_SECONDS: Final = 1.0
 RESUME_FACTOR: Final = 1.2
 """Writes resume when the free space reaches this multiple of the watermark."""
+SPARE_BYTES: Final = 256 * MIB
+"""Optional uses of the disk end this far above that level, so they never make writes fail."""
 BALLAST_FILE: Final = "ballast"
 BALLAST_SHARE_MAX: Final = 0.05
 """Maximum size of the ballast, as a fraction of the volume."""
@@ -101,6 +103,10 @@ class DiskSpace:
     def reserved_bytes(self) -> int:
         """The free space at which client writes resume."""
         return int(self.space.total * self._percent_min * RESUME_FACTOR / 100)
+
+    def has_spare_space(self) -> bool:
+        """Return whether the node can afford to keep log entries for a backup."""
+        return self.space.free > self.reserved_bytes + SPARE_BYTES
 
     @property
     def warnings(self) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NO_REPLICA
-from shardctrler.last_backup import last_backup_time
+from shardctrler.last_backup import last_backup_time, last_point_time
 from shardctrler.node_states import NodeState
 from shardctrler.types import View
 from shardkv.datadir.disk_space import disk_usage
@@ -174,6 +174,12 @@ class _NodeCollector(Collector):
                     "Time at which the cluster's last successful backup finished, in seconds "
                     "since the epoch; 0 if none is recorded.",
                     last_backup_time(node.view.directory),
+                )
+                yield _gauge(
+                    "shardkv_last_backup_point_timestamp_seconds",
+                    "Time at which a continuous backup last recorded a durable point, which it "
+                    "does once a minute, in seconds since the epoch; 0 if none has.",
+                    last_point_time(node.view.directory),
                 )
 
 

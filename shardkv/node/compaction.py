@@ -105,7 +105,9 @@ class Compactor:
     @classmethod
     def of(cls, host: Host, databases: NodeDatabases) -> "Compactor":
         """Return the compactor for a node's replicas and databases."""
-        trimmer = LogTrimmer(host.replicas, databases.log_store, databases.data_disk.flush)
+        trimmer = LogTrimmer(
+            host.replicas, databases.log_store, databases.data_disk.flush, host.log_retention
+        )
         spaces = {DATA_DATABASE: databases.data_disk.space, LOG_DATABASE: databases.log_disk.space}
         return cls(
             spaces,

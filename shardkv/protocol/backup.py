@@ -10,8 +10,12 @@
 - `NextChunk` -> the bytes of a chunk, in the format that a follower receives
   (`raft/disk/state_snapshots.py`).
 - `CloseSnapshot` -> `SnapshotClosed`. The node releases the snapshot.
+- `ReadLog` -> a *page*: a msgpack array of `[index, term, kind, data]`, which is empty if the
+  replica has applied no further entry. `OUT_OF_RANGE` means that it is gone. Added in 0.6.0.
+- `RetainLogs` -> `Nothing`. The node delays compaction, within its own limits. Added in 0.6.0.
 - `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
 - `Nothing` -> `Nothing` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
+- `Nothing` -> `Nothing` (`POINT_DONE`). The same for a continuous backup's point. Added in 0.6.0.
 
 All of these RPCs are safe to retry, because none of them modifies any key.
 """
@@ -28,6 +32,9 @@ NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
 SETTINGS: Final = "backup.settings"
 DONE: Final = "backup.done"
+POINT_DONE: Final = "backup.point_done"
+LOG: Final = "backup.log"
+RETAIN: Final = "backup.retain"
 
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.
@@ -144,6 +151,29 @@ class CloseSnapshot(NamedTuple):
 
 class SnapshotClosed(NamedTuple):
     """Reply that the snapshot has been released."""
+
+
+class ReadLog(NamedTuple):
+    """Request for the applied entries after the one with this index and term."""
+
+    gid: int
+    uuid: bytes
+    index: int  # type: ignore[assignment]
+    term: int
+    until: int  # the last index to return, or 0 for no limit
+
+
+class RetainedLog(NamedTuple):
+    gid: int
+    uuid: bytes
+    index: int  # type: ignore[assignment]  # the entries after this one are needed
+
+
+class RetainLogs(NamedTuple):
+    """Request to keep these logs for a reader, instead of those that it asked for before."""
+
+    reader: str
+    logs: tuple[RetainedLog, ...]
 
 
 class NodeSettings(NamedTuple):

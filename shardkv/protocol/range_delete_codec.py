@@ -14,8 +14,10 @@ In format 7, a final 0 means that this key is deferred: the client must handle i
 after it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
+
+import msgpack
 
 from shardkv.limits import DELETE_KEYS_MAX, FACTS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.commands import Command, DeleteRange
@@ -86,3 +88,13 @@ DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (FORMAT, _DELETE_RANGE): _decode,
     (DEFERRING_FORMAT, _DELETE_RANGE): _decode,
 }
+
+
+def find_range_deletes(commands: Iterable[bytes]) -> Iterator[DeleteRange]:
+    """Yield the range deletes among commands from a log, without decoding the others."""
+    for command in commands:
+        if command[2] == _DELETE_RANGE and (decode := DECODERS.get((command[1], _DELETE_RANGE))):
+            step = decode(msgpack.unpackb(command))
+            assert isinstance(step, DeleteRange)
+            if step.end is None or step.start < step.end:  # Clients probe with an empty range.
+                yield step

@@ -12,7 +12,12 @@ MANY = 2 * (TRIM_BYTES_MIN + TAIL_BYTES) // len(COMMAND)
 
 def trimmer_of(node: Node) -> LogTrimmer:
     assert node.host is not None
-    return LogTrimmer(node.host.replicas, node.host._log_store, node.host._data_disk.flush)
+    return LogTrimmer(
+        node.host.replicas,
+        node.host._log_store,
+        node.host._data_disk.flush,
+        node.host.log_retention,
+    )
 
 
 def log_bytes(node: Node) -> int:

@@ -6,6 +6,8 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 PREFIX = "shardkv/backup/test_prefix_restore.py::test_"
+FILES = "shardkv/backup/test_history_files.py::test_"
+FOLLOW = "simulation/test_continuous_backup.py::test_"
 EXACT = "simulation/test_exact_backups.py::test_"
 
 _ROWS = (
@@ -74,6 +76,86 @@ _ROWS = (
         "L13", "a backup's snapshots need not have the indexes of its point",
         EXACT + "a_snapshot_must_have_the_index_of_the_point",
         Edit("shardkv.backup.create", "if source.last != point.entries[gid]:", "if False:"),
+    ),
+    (
+        "L14", "a segment need not continue its predecessor",
+        FILES + "a_replaced_segment_breaks_the_chain",
+        Edit("shardkv.backup.history.segments", "segment.header.previous != previous", "False"),
+    ),
+    (
+        "L15", "a segment's body is not checked",
+        FILES + "damage_to_any_file_names_it_and_the_last_good_point[body altered]",
+        Edit("shardkv.backup.history.segments", "body is not None and hash", "False and hash"),
+    ),
+    (
+        "L16", "a segment may be renamed",
+        FILES + "a_renamed_segment_does_not_change_the_time_of_its_point",
+        Edit("shardkv.backup.history.segments", "if header.path != path:", "if False:"),
+    ),
+    (
+        "L17", "a point is extracted although the logs do not reach it",
+        FILES + "a_point_that_lacks_entries_is_refused",
+        Edit("shardkv.backup.history.replay", "self._check_positions(segment.header)", "pass"),
+    ),
+    (
+        "L18", "an earlier point stands in for a missing one",
+        FILES + "a_time_whose_point_may_be_missing_is_refused",
+        Edit("shardkv.backup.history.catalog", "    _check_no_point_is_missing(best, time)\n", ""),
+    ),
+    (
+        "L19", "nodes retain no log for a backup",
+        FOLLOW + "a_restarted_backup_continues_without_a_new_snapshot",
+        Edit("raft.host.log_retention", "index = position", "pass"),
+    ),
+    (
+        "L20", "nodes retain a log of any size for a backup",
+        FOLLOW + "nodes_stop_retaining_the_log_for_a_dead_backup[bytes]",
+        Edit("raft.host.log_retention", "position) <= BYTES_MAX", "position) >= 0"),
+    ),
+    (
+        "L21", "nodes retain a log for a backup forever",
+        FOLLOW + "nodes_stop_retaining_the_log_for_a_dead_backup[time]",
+        Edit("raft.host.log_retention", "now < expiry and ", ""),
+    ),
+    (
+        "L22", "nodes retain a log for a backup on a nearly full disk",
+        FOLLOW + "nodes_stop_retaining_the_log_for_a_dead_backup[disk]",
+        Edit("raft.host.log_retention", " or not self.has_spare_space()", ""),
+    ),
+    (
+        "L23", "a damaged successor lets a series be pruned",
+        FILES + "a_damaged_successor_covers_nothing",
+        Edit("shardkv.backup.history.pruning", "check_files(target, point.series)", "pass"),
+    ),
+    (
+        "L24", "a recent series is pruned because a wrong clock labeled it as old",
+        FILES + "a_series_goes_only_if_a_later_one_covers_the_window",
+        Edit("shardkv.backup.history.pruning", "<= _controller_index(target, cover)", ">= 0"),
+    ),
+    (
+        "L25", "one new series prunes any number of old ones",
+        FILES + "a_clock_that_is_far_ahead_costs_one_series_for_each_new_one",
+        Edit("shardkv.backup.history.pruning", "            cover = None\n", "            pass\n"),
+    ),
+    (
+        "L26", "the series of other clusters are pruned",
+        FILES + "pruning_deletes_only_its_own_series[other cluster]",
+        Edit("shardkv.backup.history.pruning", "series.cluster(target) == cluster", "True"),
+    ),
+    (
+        "L27", "a series to which a file was added is pruned",
+        FILES + "pruning_deletes_only_its_own_series[foreign file]",
+        Edit("shardkv.backup.history.pruning", "    _check_no_other_files(series)\n", "    pass\n"),
+    ),
+    (
+        "T26", "the fallback backup starts while participants are prepared",
+        EXACT + "the_fallback_waits_for_prepared_participants",
+        Edit("shardkv.backup.staggered", "in paused.waiting:", "in ():"),
+    ),
+    (
+        "T31", "the fallback backup does not recheck that transactions stayed paused",
+        EXACT + "the_fallback_notices_a_transaction_between_its_snapshots",
+        Edit("shardkv.backup.staggered", "if has_txns and await", "if False and await"),
     ),
 )  # fmt: skip
 

@@ -5,7 +5,6 @@ state machines and coordinator without a network or Raft.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import pytest
@@ -13,7 +12,6 @@ import pytest
 from raft.host.sessions import SessionTable, Verdict
 from raft.ports import Rows
 from shardctrler.types import ShardId
-from shardkv.backup import staggered
 from shardkv.client.txn import coordinator, snapshots
 from shardkv.client.txn.coordinator import (
     AllocatedId,
@@ -28,8 +26,6 @@ from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transaction import ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions, _Replan
-from shardkv.node import assembly
-from shardkv.protocol.backup import LeaderState
 from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
@@ -42,7 +38,6 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.server.abandoned_transactions import TransactionResolver
-from shardkv.server.group import GroupServer
 from shardkv.statemachine import store_machine
 from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.shard import HeldShard
@@ -376,56 +371,9 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(snapshots, "read_in_one_frame", broken)
 
 
-def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
-    """A group says how it stands for a backup before its transactions are finished."""
-
-    async def broken(server: GroupServer, seconds: float) -> LeaderState:
-        server.proposal_filter.pause_transactions(seconds)
-        await server.rsm.read()
-        machine, term = server.machine, server.replica.core.term
-        unsettled = machine.migrating_count
-        return LeaderState(
-            machine.level, term, machine.config_number, unsettled, machine.parts_prepared, ()
-        )
-
-    patch.setattr(assembly, "pause_transactions", broken)
-
-
-def asks_no_second_time(patch: pytest.MonkeyPatch) -> None:
-    """Whether groups stood still all the while is not looked at."""
-    stand_still = staggered.pause_transactions
-    said: dict[str, Any] = {}
-
-    async def broken(cluster: Any, survey: Any, seconds: float) -> Any:
-        stood = await stand_still(cluster, survey, seconds)
-        if seconds:
-            said["first"] = stood
-        return said["first"]
-
-    patch.setattr(staggered, "pause_transactions", broken)
-
-
-def late_backups() -> Iterator[Trial]:
-    """So slow a machine that groups go on before their states are taken."""
-
-    def play(seed: int) -> None:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(staggered, "TRANSACTION_PAUSE_SECONDS", 0.001)
-            whole.take_backups(seed, 12)
-
-    for seed in range(6):
-        yield Trial(f"late backups, seed {seed}", lambda s=seed: _quietly(play, s))
-
-
 def transfers() -> Iterator[Trial]:
     for seed in range(1, 8):
         yield Trial(f"transfers, seed {seed}", lambda s=seed: _quietly(transferred, s))
-
-
-def struck_backups() -> Iterator[Trial]:
-    for seed in range(6):
-        play = partial(whole.take_backups, seed, 12, whole.FAULTS)
-        yield Trial(f"backups under faults, seed {seed}", lambda p=play: _quietly(p))
 
 
 def backups() -> Iterator[Trial]:
@@ -542,12 +490,8 @@ def rows() -> list[Row]:
         Row("T30", "an expired session is treated as a rejection", expired_is_taken_for_refused,
             ("test",), tests("tests/simulation/test_transaction_scenarios.py::"
                              "test_transaction_is_not_repeated_after_session_expiry")),
-        Row("T31", "a backup does not recheck that transactions stayed paused", asks_no_second_time,
-            ("X7",), late_backups),
         Row("T27", "a rejection rolls back only the home shard's versions", refusals_leave_versions,
             ORDER, groups()),
         Row("T25", "a snapshot reads the keys of a group one by one",
             rows_are_read_one_by_one, ORDER, transfers),
-        Row("T26", "a backup starts while participants are prepared",
-            begins_beside_open_parts, ("X7",), struck_backups),
     ]  # fmt: skip

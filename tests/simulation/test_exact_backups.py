@@ -3,11 +3,14 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
 from labrpc.errors import Refused
 from labrpc.sim.loop import run
+from raft.host.background import cancel_and_wait
+from raft.host.rsm import encode_entry
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.backup import holds
@@ -15,6 +18,7 @@ from shardkv.backup.cluster import TryAgain
 from shardkv.backup.create import BackupFailed
 from shardkv.backup.points import PointMaker, WritesContinued
 from shardkv.backup.settling import Unsettled, find_holders
+from shardkv.backup.staggered import pin_staggered
 from shardkv.limits import KIB
 from shardkv.protocol.backup import (
     HOLD,
@@ -277,14 +281,15 @@ async def test_a_hold_also_stops_bulk_entries_and_ends_with_leadership(scene: Sc
 
 @in_quiet_cluster
 async def test_no_group_is_held_while_another_has_no_quorum(scene: Scene) -> None:
-    access = scene.access()
-    survey, leader = await access.survey(), scene.cluster.leader(2)
-    leader.assembly.state_machine(2).read = asyncio.Event().wait
+    access, leader = scene.access(), scene.cluster.leader(2)
+    survey, replica = await access.survey(), leader.host.replicas[2]
+    replica._sender = SimpleNamespace(post=lambda *_: None)  # The other groups stay connected.
+    leader.context.run(replica.propose, encode_entry([]))
     making = asyncio.ensure_future(PointMaker(access).make(survey))
 
     while not making.done():
         assert await seconds_to_put(scene) < 0.05
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.02)
 
     with pytest.raises(TryAgain, match="group 2"):
         await making
@@ -311,3 +316,39 @@ def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
             assert any("not one instant" in line and obstacle in line for line in lines)
 
     run(main(), seed="inexact")
+
+
+@in_quiet_cluster
+async def test_the_fallback_waits_for_prepared_participants(scene: Scene) -> None:
+    writes = [Put(key_in(scene, gid), b"") for gid in (1, 2)]
+    await scene.kv.txn([], writes)
+    await asyncio.sleep(3)
+    survey, doomed = await scene.access().survey(), scene.cluster.client()[0]
+    writing = asyncio.ensure_future(doomed.txn([], writes))
+    machines = [*scene.cluster.machines(1), *scene.cluster.machines(2)]
+    while not any(list(machine.prepared_parts()) for machine in machines):  # noqa: ASYNC110
+        await asyncio.sleep(0.0001)
+    nodes = [node.address for node in scene.cluster.nodes.values()]
+    scene.cluster.network.isolate(scene.cluster.client_addresses[-1], nodes)
+
+    with pytest.raises(TryAgain, match="to resolve a transaction"):
+        await pin_staggered(scene.access(), survey, {})
+    await cancel_and_wait(writing)
+
+
+@in_quiet_cluster
+async def test_the_fallback_notices_a_transaction_between_its_snapshots(scene: Scene) -> None:
+    writes = [Put(key_in(scene, gid), b"") for gid in (1, 2)]
+    await scene.kv.txn([], writes)
+    access = scene.access()
+    open_snapshot = access.open_snapshot
+
+    async def open_late(survey, gid, uuid):
+        if gid == 2:
+            await scene.kv.txn([], writes)  # It waits until the pause expires.
+        return await open_snapshot(survey, gid, uuid)
+
+    access.open_snapshot = open_late
+
+    with pytest.raises(TryAgain, match="transactions were in flight"):
+        await pin_staggered(access, await access.survey(), {})

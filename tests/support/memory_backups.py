@@ -1,6 +1,6 @@
 """Backups in memory, and the checks of what they contain, for simulated clusters."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 
 from raft.disk.memory import MemoryDisk
@@ -53,14 +53,18 @@ class MemorySink:
 
     def keys(self, cut: ConsistentCut) -> dict[bytes, Row]:
         """Return the value and version of every key in a settled cut."""
-        found = {}
-        for rows in [self.rows(gid) for gid in cut.groups if gid]:
-            for key, record in rows.range(*RECORDS):
-                data = copy_prefix(record_shard(key), decode_record(key, record).generation) + DATA
-                for row_key, row in rows.range(data, after_prefix(data)):
-                    assert row_key[DATA_KEY_BYTES:] not in found, "P4: a key is in two groups"
-                    found[row_key[DATA_KEY_BYTES:]] = decode_row(row_key, row)
-        return found
+        return keys_of([self.rows(gid) for gid in cut.groups if gid])
+
+
+def keys_of(groups: Iterable[Reader]) -> dict[bytes, Row]:
+    found = {}
+    for rows in groups:
+        for key, record in rows.range(*RECORDS):
+            data = copy_prefix(record_shard(key), decode_record(key, record).generation) + DATA
+            for row_key, row in rows.range(data, after_prefix(data)):
+                assert row_key[DATA_KEY_BYTES:] not in found, "P4: a key is in two groups"
+                found[row_key[DATA_KEY_BYTES:]] = decode_row(row_key, row)
+    return found
 
 
 def instant_of(cluster: SimCluster, indexes: Mapping[GroupId, int]) -> float:

@@ -33,6 +33,7 @@ from shardkv.util.text import quoted, shown
 NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
 _OMITTED_FIELDS: Final = ("boot", "uuid")
+_BACKUP_METHODS: Final = (backups.OPEN, backups.DONE, backups.POINT_DONE)
 
 
 class AuditedCalls:
@@ -140,7 +141,7 @@ class _AuditedPeer:
             if outcome is not None and (what := describe_call(method, body, before)):
                 audit_event = self._audit_event._replace(what=what)
                 self._authenticator.audit.done(
-                    "backup" if method in (backups.OPEN, backups.DONE) else "change",
+                    "backup" if method in _BACKUP_METHODS else "change",
                     audit_event,
                     outcome,
                 )

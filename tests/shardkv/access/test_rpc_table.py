@@ -61,9 +61,12 @@ admin.troubles       OPERATE  ANSWERED
 backup.close         BACKUP   DEFERRED
 backup.done          BACKUP   DEFERRED      audited
 backup.hold          BACKUP   DEFERRED
+backup.log           BACKUP   DEFERRED
 backup.next          BACKUP   DEFERRED
 backup.open          BACKUP   DEFERRED      audited
+backup.point_done    BACKUP   DEFERRED      audited
 backup.release       BACKUP   DEFERRED
+backup.retain        BACKUP   DEFERRED
 backup.settings      BACKUP   ANSWERED
 backup.still         BACKUP   DEFERRED
 count                KEYS     DEFERRED

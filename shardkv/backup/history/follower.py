@@ -1,0 +1,287 @@
+"""`backup --follow`: keep making points, begin a new series now and then, and prune old ones.
+
+Nothing that fails here ends the process, except the loss of its permission or of its directory. The
+nodes need nothing from it in order to recover (`holds.py`, `raft/host/log_retention.py`).
+"""
+
+import asyncio
+import math
+from collections.abc import Coroutine, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from labrpc.errors import Refused, RpcError
+from raft.host.background import cancel_and_wait
+from raft.types import GroupId
+from shardctrler.errors import ShardCtrlerError
+from shardkv.backup.cluster import Survey, TryAgain
+from shardkv.backup.completion import report_completion
+from shardkv.backup.history import catalog, pruning, segments
+from shardkv.backup.history.segments import Segment
+from shardkv.backup.history.series_writer import Environment, SeriesWriter
+from shardkv.backup.history.times import format_compact, format_time
+from shardkv.backup.points import Leader, PointMaker, find_leaders
+from shardkv.backup.rows import BackupDamaged
+from shardkv.protocol.admin import BadAdmin, Nothing
+from shardkv.protocol.backup import POINT_DONE, RETAIN, RetainLogs
+from shardkv.settings.backup_settings import BackupSettings
+
+POLL_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 0.25
+RECORD_SECONDS: Final = 60.0
+"""How often the time of the newest point is recorded for monitoring."""
+SERIES_SECONDS: Final = 24 * 3600.0
+SERIES_LOG_BYTES: Final = 4 * 1024**3
+"""A new series also begins when the log exceeds both this and the size of the snapshots."""
+SILENT_SECONDS: Final = 5.0
+"""How long a point may be overdue before the reason is reported."""
+
+
+class Follower:
+    """A continuous backup.
+
+    Args:
+        every: The seconds between points.
+        keep_seconds: How far back points must remain, or None to delete nothing.
+
+    Attributes:
+        problem: Why the last attempt at a point failed, or "" if it succeeded.
+    """
+
+    def __init__(self, env: Environment, every: float, keep_seconds: float | None = None) -> None:
+        self.problem = ""
+        self._env, self._every, self._keep_seconds = env, every, keep_seconds
+        self._loop = asyncio.get_running_loop()
+        self._points = PointMaker(env.cluster)
+        self._writers: list[SeriesWriter] = []
+        """The current series and, until it has a point, its successor."""
+        self._survey: Survey
+        self._settings: BackupSettings | None = None
+        self._reported = ""
+        self._next_point = self._next_segment = self._next_record = self._loop.time()
+        self._next_series = math.inf
+        self._unannounced: str | None = None  # the series whose first point is awaited
+        self._may_prune = False  # whether that series is new, which allows pruning one
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    @property
+    def current(self) -> SeriesWriter:
+        return self._writers[0]
+
+    async def start(self, *, resume: bool) -> None:
+        """Begin a series, or continue this cluster's newest one.
+
+        Args:
+            resume: Whether to look for a series to continue. This requires the target's lock.
+
+        Raises:
+            OSError, ShardCtrlerError: The target or the cluster is unusable.
+        """
+        last = await self._env.offload(self._find_last_segment) if resume else None
+        self._survey = await self._env.cluster.survey()
+        await self._open_series(last)
+        if last is not None:
+            await asyncio.sleep(1)  # The next point must not have the same time as the last one.
+
+    async def run(self) -> None:
+        """Make points until the task is canceled."""
+        while True:
+            await self.step()
+            await asyncio.sleep(self._pause())
+
+    def _pause(self) -> float:
+        until_point = self._next_point - self._loop.time()
+        if not self.problem:
+            return min(POLL_SECONDS, until_point)
+        return RETRY_SECONDS if until_point > -SILENT_SECONDS else POLL_SECONDS
+
+    async def aclose(self) -> None:
+        await cancel_and_wait(*self._tasks.values())
+        await asyncio.gather(*[writer.close() for writer in self._writers])
+
+    async def step(self) -> None:
+        """Copy new log entries, and make a point if one is due."""
+        is_due = self._loop.time() >= self._next_point
+        try:
+            if is_due:
+                await self._make_point()
+            else:
+                await self._poll()
+        except TryAgain as error:
+            self._on_problem(str(error))
+        except FileNotFoundError:
+            raise  # The series is gone, so later segments would be useless.
+        except OSError as error:
+            self._on_problem(f"cannot write to the target: {error}")
+        if is_due:
+            self._in_background("retain", self._retain_logs())
+
+    async def _poll(self) -> None:
+        for writer in self._writers:
+            await writer.poll(self._survey)
+
+    async def _make_point(self) -> None:
+        began, outage = self._loop.time(), ""
+        try:
+            self._survey = await self._env.cluster.survey()
+        except (ShardCtrlerError, RpcError) as error:
+            if _is_denial(error):
+                raise
+            outage = f"the controller is unavailable: {error}"
+        await self._poll()  # This fails while the target does, and then no group is held.
+        if self._loop.time() >= self._next_segment and self.problem:
+            self._next_segment = self._loop.time() + self._every
+            for writer in self._writers:
+                await writer.write_segment()
+        if outage:
+            raise TryAgain(outage)
+        survey = self._survey
+        writers = self._ready_writers(survey, find_leaders(survey))
+        point = await self._points.make(survey)
+        # Round up, so that a point never contains a write that came after its time.
+        time = math.ceil(self._env.wall_clock())
+        if time == self.current.last_point:
+            raise TryAgain("the clock has not advanced since the last point")
+        for writer in writers:
+            await writer.add_point(survey, point, time, self._settings)
+        self._next_point = self._next_segment = began + self._every
+        await self._on_point(time)
+
+    def _ready_writers(
+        self, survey: Survey, leaders: Mapping[GroupId, Leader]
+    ) -> list[SeriesWriter]:
+        """Start the snapshots that are needed, and return the series that need none."""
+        failures = []
+        for writer in self._writers:
+            writer.start_snapshots(survey, leaders)
+            failures += writer.failures
+            writer.failures.clear()
+        if failures:
+            self._report_once(failures[0])
+        ready = [writer for writer in self._writers if writer.has_snapshots(leaders)]
+        if not ready:
+            raise TryAgain(failures[0] if failures else "snapshots are being copied")
+        return ready
+
+    async def _on_point(self, time: int) -> None:
+        now, newest = self._loop.time(), self._writers[-1]
+        if newest.last_point is not None and newest.name == self._unannounced:
+            self._unannounced = None
+            self._env.report(f"series {newest.name} has a point at {format_time(time)}")
+            for finished in self._writers[:-1]:
+                self._writers.remove(finished)
+                await finished.close()
+                await self.release_logs(finished.name)
+        elif self._reported:
+            self._env.report(f"points continue at {format_time(time)}")
+        self.problem = self._reported = ""
+        if now >= self._next_record:
+            self._next_record = now + RECORD_SECONDS
+            self._in_background("record", self._record_point())
+        if self._unannounced is None:
+            if self._may_prune and self._keep_seconds is not None:
+                self._in_background("prune", self._prune(self._keep_seconds))
+            self._may_prune = False
+            is_long = newest.log_bytes > max(SERIES_LOG_BYTES, newest.snapshot_bytes)
+            if is_long or now >= self._next_series:
+                await self._open_series(None)
+
+    def _on_problem(self, reason: str) -> None:
+        self.problem = reason
+        if self._loop.time() >= self._next_point + SILENT_SECONDS:
+            self._report_once(f"no new point: {reason}")
+
+    def _report_once(self, line: str) -> None:
+        if line != self._reported:
+            self._reported = line
+            self._env.report(line)
+
+    # Series
+
+    def _find_last_segment(self) -> Segment | None:
+        """Return the end of the series to continue, after verifying all of its files."""
+        target, now = self._env.target, self._env.wall_clock()
+        own = [
+            series
+            for series in catalog.list_series(target)
+            if series.cluster(target) == self._env.cluster_id
+        ]
+        for series in own:
+            for name in filter(segments.is_partial, series.others):
+                target.delete(series.name, name)
+        usable = [series for series in own if series.started <= now]
+        if not usable:
+            return None
+        newest = max(usable, key=lambda series: (bool(series.points), series.name))
+        try:
+            return pruning.check_files(target, newest)
+        except BackupDamaged as error:
+            self._env.report(f"warning: beginning a new series, because {error}")
+            return None
+
+    async def _open_series(self, last: Segment | None) -> None:
+        env, now = self._env, self._env.wall_clock()
+        self._settings = await env.settings()
+        if last is None:
+            name = f"{format_compact(now)}-{env.rng.randbytes(4).hex()}"
+            await env.offload(partial(env.target.create_series, name))
+        else:
+            name = last.header.path.partition("/")[0]
+        writer = SeriesWriter(env, name, len(self._survey.view.config.shards), self._every, last)
+        self._writers.append(writer)
+        age = now - catalog.Series(name, [], []).started
+        self._next_series = self._loop.time() + SERIES_SECONDS - age
+        self._unannounced, self._may_prune = name, last is None
+        await writer.write_segment()
+
+    async def _prune(self, keep_seconds: float) -> None:
+        env = self._env
+        cutoff = env.wall_clock() - keep_seconds
+        prune = partial(pruning.prune, env.target, env.cluster_id, self.current.name, cutoff)
+        try:
+            for line in await env.offload(prune):
+                env.report(line)
+        except OSError as error:
+            env.report(f"warning: failed to prune old series: {error}")
+
+    # Requests that nothing waits for
+
+    def _in_background(self, purpose: str, work: Coroutine[object, object, None]) -> None:
+        """Run `work`, unless the last task for this purpose is still running."""
+        running = self._tasks.get(purpose)
+        if running is not None and not running.done():
+            work.close()
+            return
+        self._tasks[purpose] = asyncio.create_task(work)
+        if running is not None:
+            running.result()  # This raises only for a bug.
+
+    async def _retain_logs(self) -> None:
+        await asyncio.gather(*[self._tell_nodes(one.retention_request) for one in self._writers])
+
+    async def release_logs(self, series: str) -> None:
+        """Tell the nodes that a series needs no more entries."""
+        await cancel_and_wait(self._tasks.pop("retain", None))
+        await self._tell_nodes(RetainLogs(series, ()))
+
+    async def _tell_nodes(self, request: RetainLogs) -> None:
+        async def tell(address: str) -> None:
+            with suppress(RpcError, BadAdmin):  # One replica that retains the log is enough.
+                await self._env.cluster.call(address, RETAIN, Nothing, request)
+
+        await asyncio.gather(*map(tell, self.responding_nodes))
+
+    @property
+    def responding_nodes(self) -> list[str]:
+        survey = self._survey
+        return [survey.addresses[node] for node, seen in survey.seen.items() if seen is not None]
+
+    async def _record_point(self) -> None:
+        transport = self._env.cluster.transport
+        if why := await report_completion(transport, self.responding_nodes, POINT_DONE):
+            self._env.report(f"warning: the newest point was not recorded for monitoring: {why}")
+
+
+def _is_denial(error: Exception) -> bool:
+    return isinstance(error, Refused) and error.code in ("UNAUTHENTICATED", "PERMISSION_DENIED")

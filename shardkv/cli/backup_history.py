@@ -1,0 +1,230 @@
+"""The forms of `shardkv backup` that work on a history: --follow, list, extract and verify."""
+
+import asyncio
+import contextlib
+import math
+import re
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+from typing import Final
+
+from raft import file_checks
+from raft.disk.leveldb import LevelDB
+from raft.errors import StorageFailed
+from raft.ports import Disk
+from shardkv.backup import files
+from shardkv.backup.cluster import ClusterAccess
+from shardkv.backup.history import catalog, replay
+from shardkv.backup.history.catalog import GAP_SECONDS, Point, Series, Summary
+from shardkv.backup.history.follower import Follower
+from shardkv.backup.history.segments import SERIES_NAME, RangeDelete
+from shardkv.backup.history.series_writer import Environment
+from shardkv.backup.history.targets import LocalTarget, Target
+from shardkv.backup.history.times import format_time, parse_time
+from shardkv.backup.manifest import Manifest
+from shardkv.backup.retention import check_single_backup
+from shardkv.cli.backup_settings import fetch_settings, report
+from shardkv.cli.connection import connect_controller
+from shardkv.cli.failures import refused, usage_error
+from shardkv.cli.hinted_writes import backup_warnings
+from shardkv.cli.request import Request, print_json, run
+from shardkv.limits import MIB
+from shardkv.util.backoff import RateLimit
+from shardkv.util.text import quoted, text_fields
+
+DAY_SECONDS: Final = 86400
+_POINT_ID: Final = re.compile(rf"{SERIES_NAME.pattern}/\d+", re.ASCII)
+
+
+def follow(request: Request, place: str, rate: int, every: float, keep_days: int | None) -> None:
+    """Run `backup --follow` until SIGINT or SIGTERM."""
+    target = LocalTarget(Path(place).absolute())
+    keep_seconds = None if keep_days is None else keep_days * DAY_SECONDS
+
+    async def work() -> None:
+        async with _connected(request, target, rate) as env:
+            follower = Follower(env, every, keep_seconds)
+            async with contextlib.aclosing(follower):
+                await follower.start(resume=True)
+                await follower.run()
+
+    with target.locked():
+        run(_until_signal(work))
+
+
+async def _until_signal(work: Callable[[], Awaitable[None]]) -> None:
+    task = asyncio.ensure_future(work())
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await task
+
+
+@contextlib.asynccontextmanager
+async def _connected(request: Request, target: Target, rate: int) -> AsyncIterator[Environment]:
+    async with connect_controller(request, "backup") as (client, conn):
+        conn.require_backup_permission()
+        for line in await backup_warnings(conn):
+            report(line)
+        yield Environment(
+            cluster=ClusterAccess(conn.transport, client, RateLimit(rate * MIB)),
+            cluster_id=conn.cluster.hex(),
+            target=target,
+            offload=asyncio.to_thread,
+            wall_clock=time.time,
+            rng=SystemRandom(),
+            settings=partial(fetch_settings, conn),
+            report=report,
+        )
+
+
+def _open_history(place: str) -> tuple[Target, list[Series]]:
+    directory = Path(place)
+    target = LocalTarget(directory)
+    history = catalog.list_series(target)
+    if not history:
+        check_single_backup(directory)
+        is_backup = file_checks.exists(directory / "manifest")
+        what = "a single backup, which needs no extracting" if is_backup else "not a history"
+        raise refused(f"{quoted(place)} is {what}; `shardkv backup DIR --follow` writes one")
+    return target, history
+
+
+def list_points(request: Request, place: str) -> None:
+    """Run `backup list`."""
+    target, history = _open_history(place)
+    summaries = [catalog.summarize(target, series) for series in history]
+    if request.as_json:
+        print_json({"series": [_summary_fields(summary) for summary in summaries]})
+    else:
+        sys.stdout.writelines(f"{line}\n" for one in summaries for line in _summary_lines(one))
+    if damaged := [summary for summary in summaries if summary.damage]:
+        raise refused(f"{len(damaged)} of {len(summaries)} series are damaged: {damaged[0].damage}")
+
+
+def _summary_fields(summary: Summary) -> dict[str, object]:
+    deletes = [
+        {"after_point": format_time(point)}
+        | text_fields("prefix", bytes.fromhex(prefix))
+        | text_fields("start", bytes.fromhex(start))
+        | ({} if end is None else text_fields("end", bytes.fromhex(end)))
+        for (prefix, start, end), point in summary.deletes
+    ]
+    return {
+        "name": summary.name,
+        "cluster": summary.cluster,
+        "points": [format_time(point) for point in summary.points],
+        "gaps": [[format_time(before), format_time(after)] for before, after in summary.gaps],
+        "deletes": deletes,
+        "damage": summary.damage or None,
+    }
+
+
+def _summary_lines(summary: Summary) -> list[str]:
+    points, lines = (
+        summary.points,
+        [f"series {summary.name}, cluster {summary.cluster or 'unknown'}"],
+    )
+    if points:
+        gaps = {0: "no gaps", 1: "1 gap"}.get(len(summary.gaps), f"{len(summary.gaps)} gaps")
+        lines.append(f"  points {format_time(points[0])} to {format_time(points[-1])}, {gaps}")
+    else:
+        lines.append("  no points")
+    events = [
+        (point, f"  delete of {_selection(delete)} follows point {format_time(point)}")
+        for delete, point in summary.deletes
+    ] + [(a, f"  no points between {format_time(a)} and {format_time(b)}") for a, b in summary.gaps]
+    lines += [line for _, line in sorted(events)]
+    return [*lines, f"  damaged after that: {summary.damage}"] if summary.damage else lines
+
+
+def _selection(delete: RangeDelete) -> str:
+    prefix, start = bytes.fromhex(delete.prefix), bytes.fromhex(delete.start)
+    if delete.end is None and (prefix or not start):
+        return f"prefix {quoted(prefix)}" if prefix else "all keys"
+    end = "the end" if delete.end is None else quoted(bytes.fromhex(delete.end))
+    return f"the keys from {quoted(max(prefix, start))} to {end}"
+
+
+def extract(place: str, directory: Path, at: str | None) -> Manifest:
+    """Run `backup extract`, and return the new backup's manifest."""
+    target, history = _open_history(place)
+    point = _select(target, history, at)
+    report(f"extracting point {format_time(point.time)} ({point.id})")
+    writer = files.BackupWriter(directory.absolute())
+
+    async def work() -> Manifest:
+        async with _scratch_database(writer.directory.parent) as disk:
+            cut, header = await replay.extract(target, point, disk, writer)
+        assert header.point is not None
+        cluster, made = bytes.fromhex(header.cluster), format_time(point.time)
+        return writer.finish(cut, cluster=cluster, made=made, settings=header.point.settings)
+
+    try:
+        return run(work())
+    except BaseException:
+        writer.abandon()
+        raise
+
+
+def _select(target: Target, history: list[Series], at: str | None) -> Point:
+    if at is not None and _POINT_ID.fullmatch(at):
+        return catalog.point_with_id(history, at)
+    try:
+        is_newest = at is None or at.lower() in ("now", "latest")
+        wanted = math.inf if at is None or is_newest else parse_time(at, time.time())
+    except ValueError as error:
+        raise usage_error(f"--at {quoted(at or '')}: {error}") from None
+    point = catalog.select(target, history, wanted)
+    if not is_newest and wanted - point.time > GAP_SECONDS:
+        report(
+            f"warning: the last point before {format_time(wanted)} is "
+            f"{wanted - point.time:,.0f} seconds earlier"
+        )
+    return point
+
+
+def verify(request: Request, place: str) -> None:
+    """Run `backup verify` on a history."""
+    target, history = _open_history(place)
+
+    async def work() -> list[replay.Verified]:
+        results = []
+        async for one in replay.verify(target, history, _scratch_database):
+            results.append(one)
+            outcome = f"DAMAGED: {one.damage}" if one.damage else "verified"
+            if not request.as_json:
+                sys.stdout.write(
+                    f"series {one.name}: {one.points} points, {one.commands} commands replayed, "
+                    f"{one.comparisons} later snapshots matched, {outcome}\n"
+                )
+        return results
+
+    results = run(work())
+    if request.as_json:
+        print_json({"series": [one._asdict() | {"damage": one.damage or None} for one in results]})
+    if damaged := [one for one in results if one.damage]:
+        raise refused(f"{len(damaged)} of {len(results)} series are damaged: {damaged[0].damage}")
+    if not any(one.points for one in results):
+        raise refused("the history has no points")
+
+
+@contextlib.asynccontextmanager
+async def _scratch_database(parent: Path | None = None) -> AsyncIterator[Disk]:
+    """Yield an empty database in a new directory in `parent`, or in TMPDIR."""
+    with tempfile.TemporaryDirectory(prefix="shardkv-replay-", dir=parent) as directory:
+        disk = LevelDB.create(Path(directory), on_failure=lambda _: None)
+        try:
+            try:
+                yield disk
+            finally:
+                await disk.close()
+        except StorageFailed as error:
+            place = quoted(str(Path(directory).parent))
+            raise refused(f"the disk holding {place} is full or failing: {error}") from error

@@ -1,0 +1,314 @@
+"""Tests for `backup --follow` on simulated clusters.
+
+`python -m tests.simulation.test_continuous_backup 1 200` checks the points of many seeds.
+"""
+
+import asyncio
+import errno
+import shutil
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from labrpc.sim.loop import run
+from raft.host import log_retention
+from raft.host.host import CompactionConfig
+from shardctrler.errors import ShardCtrlerError
+from shardctrler.last_backup import last_backup_time, last_point_time
+from shardkv.backup.completion import serve_completions
+from shardkv.backup.history import catalog, follower, series_writer
+from shardkv.backup.history.segments import RangeDelete
+from shardkv.protocol.backup import HOLD, NEXT
+from tests.support.backup_runs import Scene, quiet_cluster, turmoil
+from tests.support.following import History
+from tests.support.seeds import some
+
+SHORT_LOGS = CompactionConfig(log_entries_max=40, keep_entries=5)
+
+
+def follow_in_turmoil(seed: int, directory: Path) -> int:
+    """Follow a cluster under faults with backups that die, and return the number of points."""
+
+    async def main() -> int:
+        async with quiet_cluster(f"follow/{seed}", compaction=SHORT_LOGS) as scene:
+            history, rng = History(directory, scene.cluster), scene.cluster.chance.rng("restarts")
+            history.clock_rate = 5  # Points are labeled in whole seconds.
+
+            async with turmoil(scene):
+                for _ in range(2):
+                    with suppress(ShardCtrlerError):
+                        async with history.following(scene.access(), 0.2, resume=seed % 3 > 0):
+                            await asyncio.sleep(rng.uniform(0.5, 2))
+                            history.target.error = rng.choice([None, None, OSError("full")])
+                            await asyncio.sleep(rng.uniform(0, 0.5))
+                            history.target.error = None
+                            await asyncio.sleep(rng.uniform(0, 1))
+            async with history.following(scene.access()):
+                await history.next_point()
+        assert not any(one.damage for one in await history.verify())
+        return await history.check_every_point()
+
+    return run(main(), seed=f"follow/{seed}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", some(range(8)))
+def test_every_point_is_the_state_at_one_instant(seed: int, tmp_path: Path) -> None:
+    assert follow_in_turmoil(seed, tmp_path) > 1
+
+
+def with_history(test: Callable[[Scene, History, pytest.MonkeyPatch], Awaitable[None]]):
+    """Run a test on a cluster with short logs, and check all points afterward."""
+
+    def in_virtual_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        async def main() -> None:
+            async with quiet_cluster(test.__name__, compaction=SHORT_LOGS) as scene:
+                history = History(tmp_path / "history", scene.cluster)
+                await test(scene, history, monkeypatch)
+                await history.check_every_point()
+
+        run(main(), seed=test.__name__)
+
+    return pytest.mark.slow(in_virtual_time)
+
+
+async def write_many_entries(scene: Scene, value: bytes = b"") -> None:
+    """Write enough for the logs to be compacted, and give the nodes time for that."""
+    for number in range(160):
+        await scene.kv.put(b"key %d" % number, value)
+    await asyncio.sleep(1.5)
+
+
+def snapshots_of(history: History, gid: int) -> int:
+    return len(list(history.directory.glob(f"*/group-{gid}-*.rows")))
+
+
+def longest_log(scene: Scene) -> int:
+    logs = [replica.core.log for _, replica in scene.cluster.replicas()]
+    return max(log.last.index - log.start.last.index for log in logs)
+
+
+@with_history
+async def test_the_list_shows_the_last_point_before_a_prefix_delete(scene, history, patch):
+    await scene.kv.put_many({b"user/%d" % number: b"old" for number in range(30)})
+    async with history.following(scene.access()):
+        await history.next_point()
+        await scene.kv.delete_prefix(b"user/")
+        await history.next_point()
+        await scene.kv.delete_range(b"a", b"c")
+        await history.next_point()
+
+    summary = catalog.summarize(history.target, history.series[0])
+
+    [(first, before), (second, _)] = summary.deletes
+    assert first == RangeDelete(b"user/".hex(), "", None)
+    assert (second.start, second.end) == (b"a".hex(), b"c".hex())
+    assert not summary.gaps
+    for time, count in ((before, 30), (summary.points[-1], 0)):
+        keys = await history.extract(catalog.select(history.target, history.series, time))
+        assert sum(key.startswith(b"user/") for key in keys) == count
+    after = summary.points[summary.points.index(before) + 1]
+    assert len(await history.extract(catalog.select(history.target, history.series, after))) < 42
+
+
+@with_history
+async def test_a_restarted_backup_continues_without_a_new_snapshot(scene, history, patch):
+    async with history.following(scene.access()):
+        await history.next_point()
+    await write_many_entries(scene, b"while it was down")
+    [series] = history.series
+    (leftover := history.directory / series.name / "00000099.segment.0123abcd.partial").touch()
+
+    async with history.following(scene.access()):
+        point = await history.next_point()
+
+    assert (len(history.series), snapshots_of(history, 1), leftover.exists()) == (1, 1, False)
+    assert (await history.extract(point))[b"key 7"] == b"while it was down"
+
+
+@pytest.mark.parametrize("limit", ["bytes", "time", "disk"])
+@pytest.mark.slow
+def test_nodes_stop_retaining_the_log_for_a_dead_backup(limit: str, tmp_path, monkeypatch) -> None:
+    if limit == "bytes":
+        monkeypatch.setattr(log_retention, "BYTES_MAX", 1000)
+    if limit == "time":
+        monkeypatch.setattr(log_retention, "EXPIRY_SECONDS", 1.0)
+
+    async def main() -> None:
+        async with quiet_cluster("dead", compaction=SHORT_LOGS) as scene:
+            history = History(tmp_path, scene.cluster)
+            async with history.following(scene.access()):
+                await history.next_point()
+            for node in scene.cluster.nodes.values() if limit == "disk" else ():
+                node.host.log_retention.has_spare_space = lambda: False
+            await write_many_entries(scene, b"lost from the log")
+            assert longest_log(scene) <= SHORT_LOGS.log_entries_max
+
+            history.clock_error = 3600
+            async with history.following(scene.access()):
+                point = await history.next_point()
+
+            assert (snapshots_of(history, 0), snapshots_of(history, 1)) == (1, 2)
+            assert (await history.extract(point))[b"key 7"] == b"lost from the log"
+            assert len(catalog.summarize(history.target, history.series[0]).gaps) == 1
+            await history.check_every_point()
+
+    run(main(), seed="dead")
+
+
+@with_history
+async def test_a_failing_target_holds_no_writer_and_loses_no_entry(scene, history, patch):
+    async with history.following(scene.access()):
+        await history.next_point()
+        history.target.error = OSError(errno.ENOSPC, "No space left on device")
+        await asyncio.sleep(2)
+        scene.transport.methods.clear()
+        await write_many_entries(scene, b"late")
+        await asyncio.sleep(6)
+        assert HOLD not in scene.transport.methods
+        history.target.error = None
+        point = await history.next_point()
+
+    assert (await history.extract(point))[b"key 7"] == b"late"
+    assert snapshots_of(history, 1) == 1
+    assert "No space left" in history.lines[-2] and "points continue" in history.lines[-1]
+
+
+@with_history
+async def test_the_log_is_copied_while_a_slow_snapshot_is(scene, history, patch):
+    patch.setattr(log_retention, "BYTES_MAX", 3000)
+    patch.setattr(series_writer, "SEGMENT_BYTES", 500)
+    call, is_slow = scene.transport.call, asyncio.Event()
+
+    async def slow_chunks(to, method, body, *, timeout):
+        if method == NEXT:
+            await is_slow.wait()
+        return await call(to, method, body, timeout=timeout)
+
+    scene.transport.call = slow_chunks
+    async with history.following(scene.access()):
+        for number in range(200):
+            await scene.kv.put(b"key %d" % number, b"")
+            await asyncio.sleep(0.04)
+        assert not history.points
+        is_slow.set()
+        point = await history.next_point()
+
+    assert snapshots_of(history, 1) == 1
+    assert b"key 199" in await history.extract(point)
+
+
+@with_history
+async def test_points_continue_while_groups_join_and_leave(scene, history, patch):
+    async with history.following(scene.access()):
+        await history.next_point()
+        await scene.controller.join([scene.cluster.joining(3)])
+        await history.next_point(4)
+        await scene.controller.leave([1])
+        point = await history.next_point(4)
+
+    assert b"first 1" in await history.extract(point)
+    assert [snapshots_of(history, gid) for gid in range(4)] == [1, 1, 1, 1]
+
+
+@with_history
+async def test_logs_are_copied_but_no_point_is_made_without_a_quorum(scene, history, patch):
+    async with history.following(scene.access()):
+        await history.next_point()
+        down = [scene.cluster.nodes[name] for name in ("n1", "n4")]  # two voters of group 1
+        for node in down:
+            node.kill()
+        await asyncio.sleep(2)
+        before = len(history.points)
+        await asyncio.sleep(8)
+        assert len(history.points) == before
+        assert "no new point" in history.lines[-1]
+        for node in down:
+            await node.start()
+        await history.next_point()
+
+
+@with_history
+async def test_two_backups_of_one_cluster_both_get_points(scene, history, patch):
+    async with (
+        history.following(scene.access(), resume=False),
+        history.following(scene.access(), resume=False),
+    ):
+        await write_many_entries(scene)
+        await asyncio.sleep(3)
+
+    assert [len(series.points) > 2 for series in history.series] == [True, True]
+    assert b"key 159" in await history.extract(catalog.select(history.target, history.series))
+
+
+@with_history
+async def test_a_series_continues_until_its_successor_has_a_point(scene, history, patch):
+    patch.setattr(follower, "SERIES_SECONDS", 3.0)
+    async with history.following(scene.access(), keep=5.0):
+        for number in range(170):
+            await scene.kv.put(b"key", b"%d" % number)
+            await asyncio.sleep(0.1)
+
+    with_points = [series for series in history.series if series.points]
+    for older, newer in pairwise(with_points):
+        assert older.points[-1].time == newer.points[0].time
+    assert any(line.startswith("pruned series") for line in history.lines)
+    assert with_points[0].points[0].time <= history.now() - 5
+    verified = await history.verify()
+    assert not any(one.damage for one in verified)
+    assert all(one.comparisons == 3 for one in verified[2:])
+    assert len(scene.cluster.leader(1).host.log_retention._readers) <= 2
+
+
+@with_history
+async def test_a_damaged_series_is_not_continued(scene, history, patch):
+    async with history.following(scene.access()):
+        await history.next_point()
+    [old] = history.series
+    next(history.directory.glob("*/group-1-*")).write_bytes(b"")
+
+    async with history.following(scene.access()):
+        await history.next_point()
+
+    assert history.series[0] == old
+    assert any("beginning a new series" in line and "group-1-" in line for line in history.lines)
+    shutil.rmtree(history.directory / old.name)
+
+
+@with_history
+async def test_a_backup_whose_directory_is_deleted_stops(scene, history, patch):
+    """A supervisor then restarts it, with a new series."""
+    running = history.follower(scene.access())
+    await running.start(resume=True)
+    following = asyncio.ensure_future(running.run())
+    await history.next_point()
+    shutil.rmtree(history.directory / running.current.name)
+
+    with pytest.raises(FileNotFoundError):
+        await asyncio.wait_for(following, 5)
+    await running.aclose()
+
+
+@with_history
+async def test_a_durable_point_is_recorded_for_monitoring(scene, history, patch):
+    for node in scene.cluster.nodes.values():
+        serve_completions(node.transport, node.assembly.client, history.now)
+    async with history.following(scene.access()):
+        await history.next_point()
+
+    directory = (await scene.controller.newest()).directory
+    assert last_point_time(directory) == last_backup_time(directory) > history.now() - 5
+
+
+if __name__ == "__main__":
+    first, last = map(int, sys.argv[1:])
+    total = 0
+    for each in range(first, last + 1):
+        with tempfile.TemporaryDirectory() as place:
+            total += follow_in_turmoil(each, Path(place))
+        print(f"seed {each} passed; {total} points so far", flush=True)
