@@ -91,11 +91,6 @@ def check_pods(name: str, text: str) -> Iterator[str]:
     }
     for kind, pod in pods.items():
         yield from (f"{name}: {kind}: {wrong}" for wrong in check_files(pod))
-    for cron in (document for document in documents(text) if document["kind"] == "CronJob"):
-        pod = cron["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-        yield from (f"{name}: CronJob: {wrong}" for wrong in check_files(pod))
-        if NODE_SECRET in variables(pod):
-            yield f"{name}: CronJob: a backup must not need the node secret"
     nodes = pods.pop("shardkv")
     for kind, pod in pods.items():
         for field in ("nodeSelector", "tolerations", "imagePullSecrets"):
@@ -107,6 +102,41 @@ def check_pods(name: str, text: str) -> Iterator[str]:
             yield (
                 f"{name}: {kind}: resources are missing, so a resource quota would reject the pod"
             )
+
+
+def selects(selector: dict[str, Any], labels: dict[str, str]) -> bool:
+    """Return whether a label selector, or the plain selector of a Service, matches the labels."""
+    return bool(selector.get("matchLabels", selector).items() <= labels.items())
+
+
+def check_backup_pods(name: str, text: str) -> Iterator[str]:
+    """Check that the backup pods can reach the nodes, and are not mistaken for nodes."""
+    found = documents(text)
+    (nodes,) = (one["spec"]["template"]["spec"] for one in found if one["kind"] == "StatefulSet")
+    for owner in (one for one in found if one["kind"] in {"CronJob", "Deployment"}):
+        where = f"{name}: {owner['kind']}"
+        template = owner["spec"].get("jobTemplate", owner)["spec"]["template"]
+        pod, labels = template["spec"], template["metadata"]["labels"]
+        yield from (f"{where}: {wrong}" for wrong in check_files(pod))
+        if NODE_SECRET in variables(pod):
+            yield f"{where}: a backup must not need the node secret"
+        for field in ("nodeSelector", "tolerations", "imagePullSecrets"):
+            if pod.get(field) != nodes.get(field):
+                yield f"{where}: {field} differs from the node pods"
+        for other in found:
+            spec = other.get("spec", {})
+            if "selector" in spec and selects(spec["selector"], labels) != (other is owner):
+                yield f"{where}: the selector of {other['kind']} is wrong for its pod"
+            if other["kind"] == "NetworkPolicy" and not any(
+                {"port": "client"} in rule.get("ports", ())
+                and any(
+                    selects(peer["podSelector"], labels)
+                    for peer in rule["from"]
+                    if list(peer) == ["podSelector"]
+                )
+                for rule in spec["ingress"]
+            ):
+                yield f"{where}: the NetworkPolicy does not admit its pod to the client port"
 
 
 def check_hooks(name: str, text: str, *, upgrade: bool) -> Iterator[str]:
@@ -160,6 +190,7 @@ def check_chart() -> Iterator[str]:
             text = rendered(values, upgrade=upgrade)
             yield from check_manifests(f"chart, {name}", text)
             yield from check_pods(f"chart, {name}", text)
+            yield from check_backup_pods(f"chart, {name}", text)
             yield from check_hooks(f"chart, {name}", text, upgrade=upgrade)
     for case in yaml.safe_load((CHART / "ci" / "refused.yaml").read_text()):
         try:

@@ -123,6 +123,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the last successful backup is more than 26 hours old"
+      # The upper bound ends the alert if `backup --follow` was stopped on purpose. It is the
+      # threshold of ShardkvBackupOld, which then fires unless other backups are being taken.
+      - alert: ShardkvBackupPointOld
+        expr: (time() - max by (job) (shardkv_last_backup_point_timestamp_seconds != 0) <= 93600) > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the newest point of the continuous backup is more than 5 minutes old"
       - alert: ShardkvNoBackup
         expr: |
           max by (job) (shardkv_last_backup_timestamp_seconds) == 0

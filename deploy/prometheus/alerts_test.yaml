@@ -310,6 +310,48 @@ tests:
             exp_annotations: {summary: "the last successful backup is more than 26 hours old"}
       - {eval_time: 15m, alertname: ShardkvBackupOld, exp_alerts: []}
 
+  - name: an old point fires one alert until the next point, even if a node has a stale time
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="a", instance="n1"}', values: "60x9 600+60x2"}
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="a", instance="n2"}', values: "60x12"}
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="b", instance="n3"}', values: "-60+60x12"}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: ShardkvBackupPointOld, exp_alerts: []}
+      - eval_time: 7m30s
+        alertname: ShardkvBackupPointOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "the newest point of the continuous backup is more than 5 minutes old"}
+      - {eval_time: 10m, alertname: ShardkvBackupPointOld, exp_alerts: []}
+
+  - name: no point alert fires without a continuous backup, or with the longest interval between points
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="never", instance="n1"}', values: "0x12"}
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="slow", instance="n2"}', values: "5x5 305x4 605x2"}
+    alert_rule_test:
+      - {eval_time: 5m30s, alertname: ShardkvBackupPointOld, exp_alerts: []}
+      - {eval_time: 10m30s, alertname: ShardkvBackupPointOld, exp_alerts: []}
+
+  - name: after 26 hours without a point, the alert for an old backup replaces the point alert
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_last_backup_point_timestamp_seconds{job="a", instance="n1"}', values: "-93300x12"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n1"}', values: "-93300x12"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: ShardkvBackupPointOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "the newest point of the continuous backup is more than 5 minutes old"}
+      - {eval_time: 6m, alertname: ShardkvBackupPointOld, exp_alerts: []}
+      - eval_time: 11m
+        alertname: ShardkvBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "the last successful backup is more than 26 hours old"}
+
   - name: a cluster without any backup fires an alert, unless it has just started
     interval: 1m
     input_series:

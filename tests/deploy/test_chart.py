@@ -231,15 +231,19 @@ def test_a_backup_is_restored_into_new_pods(release: Release, tmp_path: Path) ->
     }
 
 
-def test_the_cron_job_rotates_backups_with_a_backup_token(release: Release) -> None:
-    backup = {"enabled": True, "keep": 2, "claimName": "backups"}
-    backup |= {"tokenSecretName": "backup-token", "tlsSecretName": "backup-tls"}
-    install(release, values(auth={"secretName": "auth"}, backup=backup))
+def install_with_backup_user(release: Release, backup: dict[str, Any]) -> None:
+    """Install with authentication, and create the backup pods' own token and certificate."""
+    secrets = {"tokenSecretName": "backup-token", "tlsSecretName": "backup-tls"}
+    install(release, values(auth={"secretName": "auth"}, backup=backup | secrets))
     release.shardkv("user", "add", "backups", "--backup", "--token", "backups.token")
     release.create_secret("backup-token", {"token": release.exec(0, "cat", "backups.token")})
     client = release.authority.sign("backups", ["backups"])
     files = {"ca.crt": client.ca, "tls.crt": client.certificate, "tls.key": client.key}
     release.create_secret("backup-tls", {k: Path(str(v)).read_bytes() for k, v in files.items()})
+
+
+def test_the_cron_job_rotates_backups_with_a_backup_token(release: Release) -> None:
+    install_with_backup_user(release, {"enabled": True, "keep": 2, "claimName": "backups"})
     (release.claim("backups") / "lost+found").mkdir()
 
     runs = [release.run_cron_job() for _ in range(3)]
@@ -250,3 +254,28 @@ def test_the_cron_job_rotates_backups_with_a_backup_token(release: Release) -> N
     assert other.name == "lost+found"
     verified = run_program("backup", "verify", str(newest), "--json")
     assert json.loads(verified.out)["keys"] == 120
+
+
+def test_the_deployment_records_points_and_its_next_pod_continues_them(release: Release) -> None:
+    follow = {"enabled": True, "claimName": "history", "everySeconds": 1}
+    install_with_backup_user(release, {"follow": follow})
+    (release.claim("history") / "lost+found").mkdir()
+    log = release.host.directory / "deployment.log"
+
+    def backup(*words: str) -> Any:
+        return json.loads(release.exec_in_deployment("shardkv", "backup", *words, "--json"))
+
+    first = release.start_deployment()
+    wait_for(lambda: "has a point" in log.read_text(), "the first point", 120)
+    assert release.start_deployment().wait(120) == 5
+    first.terminate()
+    assert first.wait(30) == 0
+    release.shardkv("put", "between", "the pods")
+    second = release.start_deployment()
+    wait_for(lambda: log.read_text().count("has a point") == 2, "a point of the next pod", 120)
+
+    (series,) = backup("verify", "/backups")["series"]
+    assert series["points"] >= 2
+    assert backup("extract", "/backups", "/backups/extracted")["keys"] == 121
+    assert len(backup("list", "/backups")["series"]) == 1
+    assert second.poll() is None and "warning" not in log.read_text()

@@ -4,6 +4,7 @@
 would be ignored.
 """
 
+import json
 import re
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 from click.testing import CliRunner
 from ruamel.yaml import YAML
 
+from shardkv.backup.history.catalog import EVERY_SECONDS_MAX
+from shardkv.cli.backup import KEEP_DAYS_MAX
 from shardkv.cli.main import COMMANDS
 from shardkv.cli.nodes import auto
 from shardkv.cli.redis import redis
@@ -222,3 +225,24 @@ def test_example_config_lists_every_setting_with_its_default(tmp_path: Path) -> 
     everything = tmp_path / "node.yaml"
     everything.write_text(re.sub(r"^#(\w+: )", r"\1", text, flags=re.MULTILINE))
     assert sources.load(file=everything).config == table.NodeConfig(node="n1")
+
+
+def test_the_backup_units_have_the_same_sandbox_and_separate_directories() -> None:
+    daily, follow = (
+        set(re.findall(r"(?m)^(\w+)=(.*)$", (DEPLOY / "systemd" / name).read_text()))
+        for name in ("shardkv-backup.service", "shardkv-backup-follow.service")
+    )
+
+    assert {key for key, _ in daily - follow} == {
+        "Description", "Type", "ExecStart", "Environment", "StateDirectory", "TimeoutStartSec",
+        "Restart", "RestartSec",
+    }  # fmt: skip
+    assert {("Restart", "always"), ("StartLimitIntervalSec", "0")} <= follow
+
+
+def test_the_chart_accepts_the_same_follow_limits_as_the_command() -> None:
+    schema = json.loads((DEPLOY / "helm" / "shardkv" / "values.schema.json").read_text())
+    follow = schema["properties"]["backup"]["properties"]["follow"]["properties"]
+
+    assert follow["keepDays"]["maximum"] == KEEP_DAYS_MAX
+    assert follow["everySeconds"]["maximum"] == EVERY_SECONDS_MAX

@@ -185,22 +185,31 @@ def test_dropping_old_tokens_keeps_the_valid_one(cluster: Cluster, tmp_path: Pat
     assert cluster.cli("whoami", "--token-file", str(permanent)).status == 0
 
 
-def test_the_command_of_the_systemd_unit_rotates_backups(cluster: Cluster, tmp_path: Path) -> None:
-    unit = (ROOT / "deploy/systemd/shardkv-backup.service").read_text()
+def unit_command(
+    name: str, settings: dict[str, str], tmp_path: Path
+) -> tuple[list[str], dict[str, str], Path]:
+    """Return a unit's arguments, variables and state directory, with `settings` in backup.env."""
+    unit = (ROOT / "deploy/systemd" / name).read_text()
     service = dict(re.findall(r"^(\w+)=(.*)$", unit, re.MULTILINE))
-    variables = dict(word.split("=") for word in service["Environment"].split())
-    variables |= {  # backup.env
-        "SHARDKV_ENDPOINTS": ",".join(cluster.endpoints),
-        "SHARDKV_TOKEN": add_user(cluster, "timer", "--backup").read_text().strip(),
-        "BACKUP_KEEP": "1",
-    }
-    assert all(f"#     {name}=" in unit for name in ("SHARDKV_ENDPOINTS", "SHARDKV_TOKEN"))
+    variables = dict(word.split("=") for word in service["Environment"].split()) | settings
     # With DynamicUser, the state directory is a symbolic link.
     state, private = tmp_path / service["StateDirectory"], tmp_path / "private"
     private.mkdir()
     state.symlink_to(private)
     line = Template(service["ExecStart"]).substitute(variables)
-    _, *words = line.replace("/var/lib", str(tmp_path)).split()
+    return line.replace("/var/lib", str(tmp_path)).split()[1:], variables, private
+
+
+def backup_env(cluster: Cluster, user: str) -> dict[str, str]:
+    token = add_user(cluster, user, "--backup").read_text().strip()
+    return {"SHARDKV_ENDPOINTS": ",".join(cluster.endpoints), "SHARDKV_TOKEN": token}
+
+
+def test_the_command_of_the_systemd_unit_rotates_backups(cluster: Cluster, tmp_path: Path) -> None:
+    settings = backup_env(cluster, "timer") | {"BACKUP_KEEP": "1"}
+    example = (ROOT / "deploy/systemd/shardkv-backup.service").read_text()
+    assert all(f"#     {name}=" in example for name in settings)
+    words, variables, private = unit_command("shardkv-backup.service", settings, tmp_path)
 
     for _ in range(2):
         done = subprocess.run([*PROGRAM, *words], env=variables, capture_output=True, check=False)
@@ -209,6 +218,28 @@ def test_the_command_of_the_systemd_unit_rotates_backups(cluster: Cluster, tmp_p
     (backup,) = private.iterdir()
     assert b"pruned" in done.stdout
     assert cluster.cli("backup", "verify", str(backup)).status == 0
+
+
+def test_the_command_of_the_follow_unit_resumes_after_a_restart(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    settings = backup_env(cluster, "follower")
+    words, variables, private = unit_command("shardkv-backup-follow.service", settings, tmp_path)
+    log = tmp_path / "journal"
+
+    for _ in range(2):
+        with (
+            log.open("wb") as journal,
+            subprocess.Popen([*PROGRAM, *words], env=variables, stderr=journal) as process,
+        ):
+            try:
+                wait_for(lambda: "has a point" in log.read_text(), "a point", 60)
+            finally:
+                process.terminate()
+        assert process.returncode == 0, log.read_text()
+
+    (series,) = json.loads(cluster.cli("backup", "verify", str(private), "--json").out)["series"]
+    assert series["points"] >= 2
 
 
 def test_version_0_3_neither_gets_nor_misreads_the_new_fields(tmp_path: Path) -> None:

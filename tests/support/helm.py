@@ -129,22 +129,48 @@ class Release:
                 if done.returncode:
                     raise HookFailed(log)
 
-    # The CronJob controller
+    # The CronJob and Deployment controllers
 
     def run_cron_job(self) -> subprocess.CompletedProcess[bytes]:
-        """Run the release's CronJob once, as `kubectl create job --from` does.
+        """Run the release's CronJob once, as `kubectl create job --from` does."""
+        command, given = self._backup_container("CronJob")
+        return self.host.run(self.host.attach(next(self._addresses)), command, **given)
+
+    def start_deployment(self) -> subprocess.Popen[bytes]:
+        """Start a pod of the release's Deployment. Its output is appended to `deployment.log`."""
+        command, given = self._backup_container("Deployment")
+        namespace = self.host.attach(next(self._addresses))
+        with (self.host.directory / "deployment.log").open("ab") as log:
+            return self.host.start(namespace, command, **given, stdout=log, stderr=log)
+
+    def exec_in_deployment(self, *words: str) -> bytes:
+        """Run a command with the Deployment's mounts and variables. It must succeed."""
+        command, given = self._backup_container("Deployment", words)
+        return succeeded(self.host.run(self.host.attach(None), command, **given))
+
+    def _backup_container(
+        self, kind: str, words: Iterable[str] = ()
+    ) -> tuple[list[str], dict[str, Any]]:
+        """Like `_container`, for the pod of the CronJob or the Deployment.
 
         A container cannot create a mount point in the machine's root directory, so the claimed
-        volume is mounted below /var/lib, and an argument that names its path is changed to match.
+        volume is mounted below /var/lib, and the arguments and variables are changed to match.
+
+        Args:
+            words: A command to run instead of the container's own.
         """
-        (cron_job,) = (one for one in self._live if one["kind"] == "CronJob")
-        template = cron_job["spec"]["jobTemplate"]["spec"]["template"]
+        (owner,) = (one for one in self._live if one["kind"] == kind)
+        template = owner["spec"].get("jobTemplate", owner)["spec"]["template"]
         (container,) = template["spec"]["containers"]
-        command, given = self._container(cron_job["metadata"]["name"], template, container)
-        moved = {path: f"/var/lib{path}" for path in given["mounts"] if path.count("/") == 1}
-        given["mounts"] = {moved.get(path, path): at for path, at in given["mounts"].items()}
-        namespace = self.host.attach(next(self._addresses))
-        return self.host.run(namespace, [moved.get(word, word) for word in command], **given)
+        command, given = self._container(owner["metadata"]["name"], template, container)
+        (volume,) = (path for path in given["mounts"] if path.count("/") == 1)
+
+        def moved(text: str) -> str:
+            return f"/var/lib{text}" if Path(text).is_relative_to(volume) else text
+
+        given["mounts"] = {moved(path): at for path, at in given["mounts"].items()}
+        given["environment"] = {name: moved(text) for name, text in given["environment"].items()}
+        return [moved(word) for word in words or command], given
 
     # The StatefulSet controller
 

@@ -133,6 +133,22 @@ backup:
       memory: 128Mi
     limits:
       memory: 512Mi
+  # A Deployment that runs `shardkv backup --follow`, for point-in-time recovery. It works with or
+  # without the CronJob, and uses `tokenSecretName`, `tlsSecretName` and `rate` from above.
+  follow:
+    enabled: false
+    # Name of an existing PersistentVolumeClaim, other than that of the CronJob.
+    claimName: ""
+    # Number of days for which points are kept.
+    keepDays: 7
+    # Interval between points, from 1 to 300.
+    everySeconds: 10
+    resources:
+      requests:
+        cpu: 100m
+        memory: 128Mi
+      limits:
+        memory: 512Mi
 
 # Restrict the client, direct and HTTP ports to the nodes and to pods that match `clientLabels`. Use
 # `from` to allow other sources, such as the Prometheus namespace: `- namespaceSelector: ...`.

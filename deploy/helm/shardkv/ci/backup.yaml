@@ -1,4 +1,4 @@
-# Scheduled backups with TLS, authentication and a network policy.
+# Scheduled and continuous backups with TLS, authentication and a network policy.
 auth: {secretName: shardkv-auth}
 networkPolicy: {enabled: true, clientLabels: {shardkv-client: "true"}}
 backup:
@@ -6,3 +6,4 @@ backup:
   claimName: shardkv-backups
   tokenSecretName: shardkv-backup-token
   tlsSecretName: shardkv-backup-tls
+  follow: {enabled: true, claimName: shardkv-history}

@@ -24,6 +24,16 @@
   values: {auth: {secretName: shardkv-auth}, backup: {enabled: true, claimName: backups}}
 - says: keep
   values: {backup: {keep: 0}}
+- says: backup.follow.claimName must name
+  values: {backup: {claimName: backups, follow: {enabled: true}}}
+- says: must differ from backup.claimName
+  values: {backup: {enabled: true, claimName: backups, follow: {enabled: true, claimName: backups}}}
+- says: backup.tokenSecretName
+  values: {auth: {secretName: shardkv-auth}, backup: {follow: {enabled: true, claimName: history}}}
+- says: keepDays
+  values: {backup: {follow: {keepDays: 0}}}
+- says: everySeconds
+  values: {backup: {follow: {everySeconds: 301}}}
 - says: location
   values: {location: /zone-a}
 - values: {settings: {hinted_handoff_prefixes: cart/, keep_writes: draft/}}

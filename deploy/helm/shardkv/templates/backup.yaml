@@ -4,17 +4,13 @@
 {{- if not $backup.claimName }}
 {{- fail "backup.claimName must name the PersistentVolumeClaim that stores the backups" }}
 {{- end }}
-{{- if and (include "shardkv.auth" .) (not $backup.tokenSecretName) }}
-{{- fail "backup.tokenSecretName must name a Secret with the token of a user created by `shardkv user add NAME --backup --token FILE`" }}
-{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ include "shardkv.name" . }}-backup
   namespace: {{ .Release.Namespace }}
   labels:
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    app.kubernetes.io/component: backup
+    {{- include "shardkv.backupLabels" (list . "backup") | nindent 4 }}
 spec:
   schedule: {{ default "0 2 * * *" $backup.schedule | quote }}
   timeZone: {{ default "Etc/UTC" $backup.timeZone | quote }}
@@ -28,101 +24,10 @@ spec:
       template:
         metadata:
           labels:
-            app.kubernetes.io/instance: {{ .Release.Name }}
-            app.kubernetes.io/component: backup
+            {{- include "shardkv.backupLabels" (list . "backup") | nindent 12 }}
         spec:
           restartPolicy: Never
-          automountServiceAccountToken: false
-          enableServiceLinks: false
-          {{- with .Values.image.pullSecrets }}
-          imagePullSecrets:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- with .Values.nodeSelector }}
-          nodeSelector:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- with .Values.tolerations }}
-          tolerations:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            fsGroup: 65532
-            fsGroupChangePolicy: OnRootMismatch
-            seccompProfile:
-              type: RuntimeDefault
-          containers:
-            - name: backup
-              image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
-              imagePullPolicy: {{ .Values.image.pullPolicy }}
-              command: [shardkv]
-              args:
-                - backup
-                - /backups
-                - --keep={{ default 7 $backup.keep | int }}
-                - --rate={{ default 24 $backup.rate | int }}
-                - --wait=10m
-              terminationMessagePolicy: FallbackToLogsOnError
-              env:
-                - name: SHARDKV_ENDPOINTS
-                  value: {{ include "shardkv.seeds" . | quote }}
-                {{- if .Values.tls.enabled }}
-                - name: SHARDKV_TLS_CERT
-                  value: /etc/shardkv/tls/tls.crt
-                - name: SHARDKV_TLS_KEY
-                  value: /etc/shardkv/tls/tls.key
-                - name: SHARDKV_TLS_CA
-                  value: /etc/shardkv/tls/ca.crt
-                {{- end }}
-                {{- if $backup.tokenSecretName }}
-                - name: SHARDKV_TOKEN_FILE
-                  value: /etc/shardkv/backup/token
-                {{- if not .Values.tls.enabled }}
-                - name: SHARDKV_CLEAR_LOGIN
-                  value: "true"
-                {{- end }}
-                {{- end }}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities:
-                  drop: [ALL]
-              resources:
-                {{- $resources := dict "requests" (dict "cpu" "100m" "memory" "128Mi") "limits" (dict "memory" "512Mi") }}
-                {{- toYaml (default $resources $backup.resources) | nindent 16 }}
-              volumeMounts:
-                - name: backups
-                  mountPath: /backups
-                {{- if .Values.tls.enabled }}
-                - name: tls
-                  mountPath: /etc/shardkv/tls
-                  readOnly: true
-                {{- end }}
-                {{- if $backup.tokenSecretName }}
-                - name: token
-                  mountPath: /etc/shardkv/backup
-                  readOnly: true
-                {{- end }}
-          volumes:
-            - name: backups
-              persistentVolumeClaim:
-                claimName: {{ $backup.claimName | quote }}
-            {{- if .Values.tls.enabled }}
-            - name: tls
-              secret:
-                secretName: {{ default .Values.tls.secretName $backup.tlsSecretName | quote }}
-                defaultMode: 288
-            {{- end }}
-            {{- with $backup.tokenSecretName }}
-            - name: token
-              secret:
-                secretName: {{ . | quote }}
-                defaultMode: 288
-                items:
-                  - key: token
-                    path: token
-            {{- end }}
+          {{- $flags := list (printf "--keep=%d" (default 7 $backup.keep | int)) "--wait=10m" }}
+          {{- $pod := dict "flags" $flags "claimName" $backup.claimName "resources" $backup.resources }}
+          {{- include "shardkv.backupPod" (list . $pod) | nindent 10 }}
 {{- end }}

@@ -22,11 +22,16 @@ spec:
             matchLabels:
               app.kubernetes.io/instance: {{ .Release.Name }}
               app.kubernetes.io/component: wait
-        {{- if (default dict .Values.backup).enabled }}
+        {{- $backup := default dict .Values.backup }}
+        {{- if $backup.enabled }}
         - podSelector:
             matchLabels:
-              app.kubernetes.io/instance: {{ .Release.Name }}
-              app.kubernetes.io/component: backup
+              {{- include "shardkv.backupLabels" (list . "backup") | nindent 14 }}
+        {{- end }}
+        {{- if (default dict $backup.follow).enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "shardkv.backupLabels" (list . "backup-follow") | nindent 14 }}
         {{- end }}
       ports:
         - port: client
