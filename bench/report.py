@@ -78,6 +78,7 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "watches": ("bench.watches", features.watches),
     "files": ("bench.files", features.files),
     "range-delete": ("bench.range_delete", features.range_delete),
+    "backup": ("bench.backup", features.backup),
     "gateway": ("bench.gateway", features.gateway),
     "redis-collections": ("bench.redis_collections", features.redis_collections),
 }

@@ -201,3 +201,26 @@ def range_delete(found: Found) -> Section:
         f"gets. Its p99 latency was {found['during_p99_ms']:.1f} ms, compared with "
         f"{found['usual_p99_ms']:.1f} ms before and after the delete.\n"
     )
+
+
+def backup(found: Found) -> Section:
+    yield "## Continuous backup\n"
+    yield (
+        "Three nodes with three groups take pipelined puts of 256 bytes as fast as they can. The "
+        "backup's cost is the CPU time in which the nodes supply one period's entries from their "
+        "logs, plus their additional idle CPU time, divided by their CPU time for that period's "
+        "writes. The backup process has its own cost, so run it on another machine.\n"
+    )
+    follow_mb = f"{found['follow_mb_before']:.0f} MB, later {found['follow_mb']:.0f} MB"
+    yield table(
+        ("Measure", "Result"),
+        [
+            ("Additional CPU time on the nodes", f"{found['cpu_share']:.1%}"),
+            ("Greatest age of the newest point while a group leaves",
+             f"{found['point_age_max_seconds']:.1f} s"),
+            ("Memory of `--follow`", follow_mb),
+            (f"Replay of {found['commands']:,.0f} commands, per CPU second",
+             f"{found['replay_per_cpu_second']:,.0f}"),
+            ("Memory of the replay", f"{found['replay_mb']:.0f} MB"),
+        ],
+    )  # fmt: skip

@@ -184,9 +184,9 @@ class BackupCreator:
                 groups = await self._read_all(sources, sink)
                 if is_inexact := bool(obstacle) and len(groups) > 2:
                     self._progress(
-                        f"warning: this backup is not one instant, because {obstacle}. It has "
-                        "every transaction whole, but of two writes to different groups it may "
-                        "have only the later one"
+                        "warning: this backup is not a point-in-time snapshot, because "
+                        f"{obstacle}. It has every transaction whole, but of two writes to "
+                        "different groups it may have only the later one"
                     )
                 config, directory = survey.view
                 nshards, nodes = len(config.shards), len(directory.nodes)

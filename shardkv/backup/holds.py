@@ -70,7 +70,9 @@ class Holds:
             # Entries that are in flight would change the commit index during the hold.
             while self._loop.time() < deadline and any(map(_has_unapplied, groups)):  # noqa: ASYNC110
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
-        return Positions(tuple(_position(self._leader(name)) for name in request.groups))
+        positions = tuple(_position(self._leader(name)) for name in request.groups)
+        self._update_budget()
+        return Positions(positions, max(int(self._budget * 1000), 0))
 
     async def release(self, request: ReleaseGroups) -> Commits:
         """End the hold, and return each group's newest committed entry as of this call.

@@ -76,7 +76,7 @@ def find_leaders(survey: Survey) -> dict[GroupId, Leader]:
         TryAgain: A group has no leader, or a shard has no group.
     """
     config, directory = survey.view
-    if config.groups and (parked := config.shards_of(NO_GROUP)):
+    if config.number and (parked := config.shards_of(NO_GROUP)):
         raise TryAgain(f"shards {list(parked)} are not assigned to any group")
     leaders = {}
     for gid, uuid in ((CONTROLLER, b""), *[(g, info.uuid) for g, info in config.groups.items()]):
@@ -91,11 +91,12 @@ def find_leaders(survey: Survey) -> dict[GroupId, Leader]:
 
 
 class PointMaker:
-    """Makes points. It asks for longer holds while short ones do not suffice."""
+    """Makes points. It asks for twice as long a hold as the last one needed."""
 
     def __init__(self, cluster: ClusterAccess) -> None:
         self._cluster = cluster
         self._hold_ms = HOLD_MS_MIN
+        self._budget_ms = 0  # the longest hold that all nodes of this attempt would grant
 
     async def make(
         self, survey: Survey, while_held: Callable[[Point], Awaitable[None]] | None = None
@@ -112,10 +113,11 @@ class PointMaker:
         """
         leaders = find_leaders(survey)
         groups = {gid: leader for gid, leader in leaders.items() if gid != CONTROLLER}
+        self._budget_ms = HOLD_MS_MAX
         positions = await self._positions(groups, 0)
         _check_shards(survey, positions)
         if len(groups) > 1 or while_held is not None:
-            positions = await self._hold_and_release(groups, while_held)
+            positions = await self._hold_and_release(groups, positions, while_held)
             _check_shards(survey, positions)
         positions |= await self._positions({CONTROLLER: leaders[CONTROLLER]}, 0)
         if positions[CONTROLLER].number != survey.view.config.number:
@@ -123,31 +125,45 @@ class PointMaker:
         return _point(positions, leaders)
 
     async def _hold_and_release(
-        self, groups: dict[GroupId, Leader], while_held: Callable[[Point], Awaitable[None]] | None
+        self,
+        groups: dict[GroupId, Leader],
+        positions: dict[GroupId, Position],
+        while_held: Callable[[Point], Awaitable[None]] | None,
     ) -> dict[GroupId, Position]:
+        """Return confirmed positions.
+
+        If any node lacks the budget, none is asked to hold, because the others would spend theirs
+        in vain. The given positions are then confirmed, which succeeds if nothing was written.
+        """
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        began, ms = loop.time(), HOLD_MS_MAX if while_held else self._hold_ms
+        is_affordable = ms <= self._budget_ms
         try:
-            positions = await self._positions(groups, HOLD_MS_MAX if while_held else self._hold_ms)
+            if is_affordable:
+                positions = await self._positions(groups, ms)
             if while_held is not None:
                 await while_held(_point(positions, groups))
         except TryAgain:
             await asyncio.gather(self._release(groups), return_exceptions=True)  # Holds expire.
             raise
-        held_ms = (loop.time() - began) * 1000
+        if is_affordable:
+            self._hold_ms = min(max(round(2000 * (loop.time() - began)), HOLD_MS_MIN), HOLD_MS_MAX)
         commits = await self._release(groups)
-        moved = [gid for gid, position in positions.items() if commits[gid] != position.index]
-        wanted_ms = 2 * (self._hold_ms if moved else held_ms)
-        self._hold_ms = min(max(round(wanted_ms), HOLD_MS_MIN), HOLD_MS_MAX)
-        if moved:
-            raise WritesContinued(f"group {moved[0]} did not pause its writes for long enough")
+        if moved := [gid for gid, position in positions.items() if commits[gid] != position.index]:
+            raise WritesContinued(
+                f"group {moved[0]} did not pause its writes for long enough"
+                if is_affordable
+                else "backups have used up the time for which the nodes pause writes"
+            )
         return positions
 
     async def _positions(
         self, leaders: Mapping[GroupId, Leader], ms: int
     ) -> dict[GroupId, Position]:
         async def ask(to: Address, names: tuple[NamedGroup, ...]) -> Iterable[Position]:
-            return (await self._call(to, HOLD, Positions, HoldGroups(names, ms))).groups
+            reply = await self._call(to, HOLD, Positions, HoldGroups(names, ms))
+            self._budget_ms = min(self._budget_ms, reply.budget_ms)
+            return reply.groups
 
         return await _ask_leaders(leaders, ask)
 

@@ -213,7 +213,7 @@ class BackupService:
         if after < log.start.last.index:
             raise Refused("OUT_OF_RANGE", f"the entry after {after} has been compacted")
         if after <= replica.applied and log.term(after) != request.term:
-            raise Refused("OUT_OF_RANGE", f"entry {after} has another term")
+            raise Refused("OUT_OF_RANGE", f"entry {after} has a different term")
         end = min(replica.applied, request.until or replica.applied)
         entries = log.slice(Index(after + 1), Index(end + 1), PAGE_BYTES) if after < end else ()
         page: bytes = msgpack.packb(entries)

@@ -80,7 +80,7 @@ Examples:
     default=WAIT_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for every group to have a leader.",
+    help="How long to wait for consistent snapshots of all groups.",
 )
 @single_option(
     "--keep",
@@ -93,13 +93,14 @@ Examples:
     "--every",
     type=Seconds(EVERY_SECONDS_MAX),
     metavar="SECONDS",
-    help=f"With --follow, the interval between points, from 1 s.  [default: {EVERY_DEFAULT:g}]",
+    help=f"With --follow, the interval between points; at least 1.  [default: {EVERY_DEFAULT:g}]",
 )
 @single_option(
     "--keep-days",
     type=BoundedInt(1, KEEP_DAYS_MAX),
     metavar="DAYS",
-    help="With --follow, delete what is not needed for the last DAYS.  [default: keep all]",
+    help="With --follow, delete series that are not needed for the last DAYS, "
+    "one for each new series.  [default: keep all]",
 )
 @single_option(
     "--at",
@@ -298,7 +299,7 @@ def _print_summary(
             f"{group.bytes} bytes"
         )
     if not manifest.exact and len(manifest.groups) > 2:
-        lines.append("not one instant: the groups were captured one after another")
+        lines.append("not a point-in-time snapshot: the groups were captured one after another")
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]
     sys.stdout.write("\n".join(lines) + "\n")

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import re
 import signal
 import sys
@@ -21,7 +20,7 @@ from raft.ports import Disk
 from shardkv.backup import files
 from shardkv.backup.cluster import ClusterAccess
 from shardkv.backup.history import catalog, replay
-from shardkv.backup.history.catalog import GAP_SECONDS, Point, Series, Summary
+from shardkv.backup.history.catalog import EVERY_SECONDS_MAX, GAP_SECONDS, Point, Series, Summary
 from shardkv.backup.history.follower import Follower
 from shardkv.backup.history.segments import SERIES_NAME, RangeDelete
 from shardkv.backup.history.series_writer import Environment
@@ -91,7 +90,9 @@ def _open_history(place: str) -> tuple[Target, list[Series]]:
     if not history:
         check_single_backup(directory)
         is_backup = file_checks.exists(directory / "manifest")
-        what = "a single backup, which needs no extracting" if is_backup else "not a history"
+        what = (
+            "a single backup, which does not need to be extracted" if is_backup else "not a history"
+        )
         raise refused(f"{quoted(place)} is {what}; `shardkv backup DIR --follow` writes one")
     return target, history
 
@@ -176,15 +177,24 @@ def extract(place: str, directory: Path, at: str | None) -> Manifest:
 def _select(target: Target, history: list[Series], at: str | None) -> Point:
     if at is not None and _POINT_ID.fullmatch(at):
         return catalog.point_with_id(history, at)
+    now = time.time()
+    if at is None or at.lower() == "latest":
+        point = catalog.select(target, history)
+        if point.time > now + EVERY_SECONDS_MAX:
+            raise refused(
+                f"the last point is dated {format_time(point.time)}, so a clock is wrong and it "
+                f"may not be the newest; choose --at now or --at {point.id}"
+            )
+        return point
     try:
-        is_newest = at is None or at.lower() in ("now", "latest")
-        wanted = math.inf if at is None or is_newest else parse_time(at, time.time())
+        wanted = now + 1 if at.lower() == "now" else parse_time(at, now)  # Times are rounded up.
     except ValueError as error:
-        raise usage_error(f"--at {quoted(at or '')}: {error}") from None
+        raise usage_error(f"--at {quoted(at)}: {error}") from None
     point = catalog.select(target, history, wanted)
-    if not is_newest and wanted - point.time > GAP_SECONDS:
+    if wanted - point.time > GAP_SECONDS:
         report(
-            f"warning: the last point before {format_time(wanted)} is "
+            f"warning: the last point before {format_time(wanted)}"
+            f"{', which is in the future,' if wanted > now + 1 else ''} is "
             f"{wanted - point.time:,.0f} seconds earlier"
         )
     return point

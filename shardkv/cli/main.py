@@ -97,7 +97,10 @@ COMMANDS: Final = {
     "du": ("shardkv.cli.usage:du", "Show the largest prefixes, keys and shards."),
     "hot": ("shardkv.cli.usage:hot", "Show the busiest shards and keys."),
     "ctl": ("shardkv.cli.main:ctl", "Manage groups, shards, replicas and nodes."),
-    "backup": ("shardkv.cli.backup:backup", "Back up a running cluster, or verify a backup."),
+    "backup": (
+        "shardkv.cli.backup:backup",
+        "Back up a cluster once or continuously, or check backups.",
+    ),
     "restore": ("shardkv.cli.backup:restore", "Restore a backup to a new cluster."),
     "user": ("shardkv.cli.users:user", "Manage users and their permissions."),
     "access": ("shardkv.cli.users:access", "Enable or disable authentication."),

@@ -67,6 +67,7 @@ class Position(NamedTuple):
 
 class Positions(NamedTuple):
     groups: tuple[Position, ...]  # in the order of the request
+    budget_ms: int  # the longest hold that the node would grant now
 
 
 class ReleaseGroups(NamedTuple):

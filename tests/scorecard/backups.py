@@ -135,7 +135,7 @@ _ROWS = (
     (
         "L25", "one new series prunes any number of old ones",
         FILES + "a_clock_that_is_far_ahead_costs_one_series_for_each_new_one",
-        Edit("shardkv.backup.history.pruning", "            cover = None\n", "            pass\n"),
+        Edit("shardkv.backup.history.pruning", "if series not in spared:", "if True:"),
     ),
     (
         "L26", "the series of other clusters are pruned",
@@ -146,6 +146,16 @@ _ROWS = (
         "L27", "a series to which a file was added is pruned",
         FILES + "pruning_deletes_only_its_own_series[foreign file]",
         Edit("shardkv.backup.history.pruning", "    _check_no_other_files(series)\n", "    pass\n"),
+    ),
+    (
+        "L28", "a node holds writes for a point that another node cannot afford",
+        EXACT + "no_node_holds_while_another_has_no_budget",
+        Edit("shardkv.backup.points", "ms <= self._budget_ms", "True"),
+    ),
+    (
+        "L29", "a restarted backup deletes any file that ends in .partial",
+        FOLLOW + "a_restarted_backup_continues_without_a_new_snapshot",
+        Edit("shardkv.backup.history.follower", "segments.is_partial,", "lambda n: 'partial' in n,"),
     ),
     (
         "T26", "the fallback backup starts while participants are prepared",

@@ -23,7 +23,7 @@ from shardctrler.last_backup import last_backup_time, last_point_time
 from shardkv.backup.completion import serve_completions
 from shardkv.backup.history import catalog, follower, series_writer
 from shardkv.backup.history.segments import RangeDelete
-from shardkv.protocol.backup import HOLD, NEXT
+from shardkv.protocol.backup import HOLD, NEXT, OPEN
 from tests.support.backup_runs import Scene, quiet_cluster, turmoil
 from tests.support.following import History
 from tests.support.seeds import some
@@ -123,11 +123,13 @@ async def test_a_restarted_backup_continues_without_a_new_snapshot(scene, histor
     await write_many_entries(scene, b"while it was down")
     [series] = history.series
     (leftover := history.directory / series.name / "00000099.segment.0123abcd.partial").touch()
+    (foreign := leftover.with_name("notes.partial")).touch()
 
     async with history.following(scene.access()):
         point = await history.next_point()
 
     assert (len(history.series), snapshots_of(history, 1), leftover.exists()) == (1, 1, False)
+    assert foreign.exists()
     assert (await history.extract(point))[b"key 7"] == b"while it was down"
 
 
@@ -176,7 +178,24 @@ async def test_a_failing_target_holds_no_writer_and_loses_no_entry(scene, histor
 
     assert (await history.extract(point))[b"key 7"] == b"late"
     assert snapshots_of(history, 1) == 1
-    assert "No space left" in history.lines[-2] and "points continue" in history.lines[-1]
+    assert "No space left" in history.lines[-2] and "points resumed" in history.lines[-1]
+
+
+@with_history
+async def test_failing_snapshots_are_retried_less_and_less_often(scene, history, patch):
+    create = history.target.create
+
+    def only_segments(series, name):
+        if name.endswith(".rows"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return create(series, name)
+
+    history.target.create = only_segments
+    async with history.following(scene.access()):
+        await asyncio.sleep(20)
+        assert scene.transport.methods.count(OPEN) <= 3 * 7
+        history.target.create = create
+        await history.next_point()
 
 
 @with_history

@@ -263,6 +263,25 @@ async def test_holds_take_a_bounded_share_of_the_time(scene: Scene) -> None:
     instant_of(scene.cluster, {gid: entry.index for gid, entry in point.entries.items()})
 
 
+@pytest.mark.slow
+@in_quiet_cluster
+async def test_no_node_holds_while_another_has_no_budget(scene: Scene) -> None:
+    """Otherwise the nodes take turns to spend their budgets, and a point may take an hour."""
+    assert scene.cluster.leader(1) is not scene.cluster.leader(2)
+    while (await hold(scene, 100)).budget_ms >= 100:  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(0.1)
+    access = scene.access()
+    survey = await access.survey()
+
+    async def write(_) -> None:
+        async with asyncio.timeout(0.05):
+            await scene.kv.put(key_in(scene, 2), b"")
+
+    with pytest.raises(WritesContinued, match="used up"):
+        await PointMaker(access).make(survey, write)
+
+
 @in_quiet_cluster
 async def test_a_hold_also_stops_bulk_entries_and_ends_with_leadership(scene: Scene) -> None:
     leader = scene.cluster.leader(1)
@@ -295,7 +314,7 @@ async def test_no_group_is_held_while_another_has_no_quorum(scene: Scene) -> Non
         await making
 
 
-@pytest.mark.parametrize("obstacle", ["before 0.6.0", "did not pause its writes"])
+@pytest.mark.parametrize("obstacle", ["before 0.6.0", "pause"])
 def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
     async def main() -> None:
         async with quiet_cluster("inexact") as scene:
@@ -313,7 +332,9 @@ def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
 
             assert not cut.exact
             assert b"first 1" in sink.keys(sink.settle(cut))
-            assert any("not one instant" in line and obstacle in line for line in lines)
+            assert any(
+                "not a point-in-time snapshot" in line and obstacle in line for line in lines
+            )
 
     run(main(), seed="inexact")
 

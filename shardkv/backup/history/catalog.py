@@ -1,4 +1,4 @@
-"""What a history contains, from its listing and its noted headers, and which point a time means."""
+"""Describe a history from its listing and a few headers, and choose one of its points."""
 
 from collections.abc import Iterator, Sequence
 from math import inf

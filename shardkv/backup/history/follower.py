@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import RpcError
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
-from shardctrler.errors import ShardCtrlerError
+from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardkv.backup.cluster import Survey, TryAgain
 from shardkv.backup.completion import report_completion
 from shardkv.backup.history import catalog, pruning, segments
@@ -58,7 +58,7 @@ class Follower:
         """The current series and, until it has a point, its successor."""
         self._survey: Survey
         self._settings: BackupSettings | None = None
-        self._reported = ""
+        self._reported = self._last_failure = ""
         self._next_point = self._next_segment = self._next_record = self._loop.time()
         self._next_series = math.inf
         self._unannounced: str | None = None  # the series whose first point is awaited
@@ -125,9 +125,9 @@ class Follower:
         began, outage = self._loop.time(), ""
         try:
             self._survey = await self._env.cluster.survey()
-        except (ShardCtrlerError, RpcError) as error:
-            if _is_denial(error):
-                raise
+        except NotAllowed:
+            raise
+        except ShardCtrlerError as error:
             outage = f"the controller is unavailable: {error}"
         await self._poll()  # This fails while the target does, and then no group is held.
         if self._loop.time() >= self._next_segment and self.problem:
@@ -157,11 +157,12 @@ class Follower:
             writer.start_snapshots(survey, leaders)
             failures += writer.failures
             writer.failures.clear()
-        if failures:
-            self._report_once(failures[0])
+        if failures and failures[0] != self._last_failure:
+            self._last_failure = failures[0]
+            self._env.report(f"warning: {failures[0]}")
         ready = [writer for writer in self._writers if writer.has_snapshots(leaders)]
         if not ready:
-            raise TryAgain(failures[0] if failures else "snapshots are being copied")
+            raise TryAgain("not all snapshots are complete yet")
         return ready
 
     async def _on_point(self, time: int) -> None:
@@ -174,7 +175,7 @@ class Follower:
                 await finished.close()
                 await self.release_logs(finished.name)
         elif self._reported:
-            self._env.report(f"points continue at {format_time(time)}")
+            self._env.report(f"points resumed at {format_time(time)}")
         self.problem = self._reported = ""
         if now >= self._next_record:
             self._next_record = now + RECORD_SECONDS
@@ -189,13 +190,9 @@ class Follower:
 
     def _on_problem(self, reason: str) -> None:
         self.problem = reason
-        if self._loop.time() >= self._next_point + SILENT_SECONDS:
-            self._report_once(f"no new point: {reason}")
-
-    def _report_once(self, line: str) -> None:
-        if line != self._reported:
-            self._reported = line
-            self._env.report(line)
+        if self._loop.time() >= self._next_point + SILENT_SECONDS and reason != self._reported:
+            self._reported = reason
+            self._env.report(f"no new point: {reason}")
 
     # Series
 
@@ -281,7 +278,3 @@ class Follower:
         transport = self._env.cluster.transport
         if why := await report_completion(transport, self.responding_nodes, POINT_DONE):
             self._env.report(f"warning: the newest point was not recorded for monitoring: {why}")
-
-
-def _is_denial(error: Exception) -> bool:
-    return isinstance(error, Refused) and error.code in ("UNAUTHENTICATED", "PERMISSION_DENIED")

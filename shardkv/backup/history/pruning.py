@@ -43,20 +43,26 @@ def prune(target: Target, cluster: str, current: str, cutoff: float) -> list[str
     lines: list[str] = []
     own = [series for series in catalog.list_series(target) if series.cluster(target) == cluster]
     cover = _covering_point(target, own, cutoff, lines)
+    expired = []
     for series in own:
         if series.name == current or series.started > cutoff:
             continue
         try:
-            if series.points and (cover is None or not _is_covered(target, series, cover)):
-                continue
-            _check_no_other_files(series)
+            if not series.points or (cover is not None and _is_covered(target, series, cover)):
+                _check_no_other_files(series)
+                expired.append(series)
         except BackupDamaged as error:
             lines.append(f"warning: series {series.name} is not pruned: {error}")
-            continue
-        _delete(target, series)
-        lines.append(f"pruned series {series.name}")
-        if series.points:
-            cover = None
+    spared = [series for series in expired if series.points][1:]
+    for series in expired:
+        if series not in spared:
+            _delete(target, series)
+            lines.append(f"pruned series {series.name}")
+    if spared:
+        lines.append(
+            f"warning: {len(spared)} more series have expired, from {spared[0].name} to "
+            f"{spared[-1].name}; if the clock is right, you may delete them"
+        )
     return lines
 
 

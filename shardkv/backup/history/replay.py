@@ -40,7 +40,8 @@ class _Group:
     def __init__(self, disk: Disk, start: Position, nshards: int) -> None:
         self.gid, self.uuid = GroupId(start.gid), start.uuid
         self.data = ReplicaData(disk, self.gid)
-        self.data.bind_incarnation(1, Membership())
+        # A later snapshot may have a lower index, for example after a recovery.
+        self.data.bind_incarnation(self.data.incarnation + 1, Membership())
         self.machine: Machine = (
             StoreMachine(self.gid, nshards) if self.gid else ControllerMachine(nshards)
         )

@@ -53,6 +53,8 @@ from shardkv.settings.backup_settings import BackupSettings
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 """A segment is written once its pages reach this size, even without a point."""
 DOWNLOADS_MAX: Final = 4
+BACKOFF_SECONDS_MAX: Final = 600.0
+"""The pause after a failed snapshot doubles up to this, since each attempt starts from scratch."""
 DELETES_MAX: Final = 1000
 """The maximum number of distinct range deletes that one segment lists."""
 
@@ -114,6 +116,7 @@ class SeriesWriter:
             for gid, uuid, index, term in (last.header.positions if last else ())
         }
         self._downloads: dict[GroupId, asyncio.Task[None]] = {}
+        self._backoff: dict[GroupId, tuple[float, float]] = {}  # the last pause, and its end
         self._download_slots = asyncio.Semaphore(DOWNLOADS_MAX)
         self._unwritten: tuple[SegmentName, bytes, list[tuple[_Log, int]]] | None = None
         self._is_first = True  # whether the next segment is this process's first
@@ -141,13 +144,15 @@ class SeriesWriter:
 
     def start_snapshots(self, survey: Survey, leaders: Mapping[GroupId, Leader]) -> None:
         """Start a snapshot of each of these groups whose log cannot be continued."""
+        now = asyncio.get_running_loop().time()
         for gid, task in list(self._downloads.items()):
             if task.done():
                 del self._downloads[gid]
                 task.result()  # This raises only for a bug.
         for gid, (_, status) in leaders.items():
             log = self._logs.get(gid)
-            if gid not in self._downloads and (log is None or log.uuid != status.uuid):
+            is_waiting = gid in self._downloads or self._backoff.get(gid, (0, now))[1] > now
+            if not is_waiting and (log is None or log.uuid != status.uuid):
                 self._downloads[gid] = asyncio.create_task(self._download(survey, gid, status.uuid))
 
     async def _download(self, survey: Survey, gid: GroupId, uuid: bytes) -> None:
@@ -163,9 +168,13 @@ class SeriesWriter:
             self._snapshots.append(snapshot)
             self.snapshot_bytes += snapshot.bytes
             log.has_snapshot = True
+            self._backoff.pop(gid, None)
         except (TryAgain, RpcError, BackupDamaged, OSError) as error:
             self._logs.pop(gid, None)
             self.failures.append(f"the snapshot of group {gid} failed: {error}")
+            if sources:  # A pin that fails costs the cluster nothing.
+                pause = min(2 * self._backoff.get(gid, (0.25, 0))[0], BACKOFF_SECONDS_MAX)
+                self._backoff[gid] = (pause, asyncio.get_running_loop().time() + pause)
         finally:
             await cluster.close_snapshots(sources)
 

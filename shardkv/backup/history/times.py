@@ -22,7 +22,7 @@ _ABSOLUTE: Final = re.compile(
     r" ?(?P<half>[ap]m\b)? ?(?P<zone>.*)",
     re.ASCII | re.IGNORECASE,
 )
-_OFFSET: Final = re.compile(r"([-+])(\d\d?)(?::?([0-5]\d))?(?: [A-Z]+)?", re.ASCII)
+_OFFSET: Final = re.compile(r"([-+])(\d\d?)(?::?(00|30|45))?(?: (?![AP]M)[A-Z]+)?", re.ASCII)
 EXAMPLES: Final = (
     "2027-03-01T14:03:01Z, '2027-03-01 15:03 +01:00', '15:03 Europe/Berlin', "
     "'yesterday 14:03 local' or '10 minutes ago'"
@@ -62,6 +62,8 @@ def parse_time(text: str, now: float, local: tzinfo | None = None) -> float:
     if re.fullmatch(r"@?\d{10}(\.\d+)?", text, re.ASCII):
         return float(text.lstrip("@"))
     if _RELATIVE.fullmatch(text):
+        if re.search(r"\d ?M\b", text):
+            raise ValueError("could mean minutes or months; write `min`, or give a date")
         amounts = re.findall(_AMOUNT, text.lower())
         return max(now - sum(float(number) * _UNITS[unit] for number, unit in amounts), 0)
     found = _ABSOLUTE.fullmatch(text)
@@ -84,12 +86,13 @@ def _parse_zone(text: str, local: tzinfo | None) -> tzinfo | None:
         return local
     if text.upper() in ("Z", "UTC", "GMT"):
         return UTC
-    if offset := _OFFSET.fullmatch(text.removeprefix("UTC")):
+    offset = _OFFSET.fullmatch(text.removeprefix("UTC"))
+    if offset and int(offset[2]) <= (14 if offset[1] == "+" else 12):
         shift = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
         return timezone(shift if offset[1] == "+" else -shift)
     advice = "use UTC, `local`, an offset such as +01:00, or a name such as Europe/Berlin"
     if "/" not in text:  # CST and IST, for example, each have several meanings.
-        raise ValueError(f"has an ambiguous time zone; {advice}")
+        raise ValueError(f"has an invalid or ambiguous time zone; {advice}")
     try:
         return ZoneInfo(text)
     except (KeyError, ValueError, OSError):

@@ -137,6 +137,29 @@ def test_a_point_that_lacks_entries_is_refused(history: History) -> None:
         extract_at(history, series.points[2].time)
 
 
+def test_a_group_may_restart_from_a_snapshot_with_a_lower_index(history: History) -> None:
+    """A recovery that loses entries has this effect."""
+    early, series = day(history, 0), day(history, 2)
+    headers = [early.header(history.target, at) for at in range(early.points[0].at + 1)]
+    starts = tuple(start for header in headers for start in header.starts)
+    for name in early.others:
+        shutil.copy(history.directory / early.name / name, history.directory / series.name)
+    previous = segments.read(history.target, series.name, series.segments[-1])
+    name = SegmentName(previous.name.number + 1, series.points[-1].time + 1, True)
+    header = headers[-1]._replace(
+        path=f"{series.name}/{name}",
+        previous=previous.digest,
+        starts=starts,
+        snapshots=tuple(snapshot for header in headers for snapshot in header.snapshots),
+        positions=tuple(start.position for start in starts),
+    )
+    put(history.target, series.name, str(name), segments.encode(header, [])[0])
+
+    keys = asyncio.run(history.extract(day(history, 2).points[-1]))
+
+    assert keys[b"step"] == b"0.0"
+
+
 def test_a_newer_format_is_reported_as_such(history: History) -> None:
     path = history.directory / day(history, 1).name / "00000001-noted.segment"
     path.write_bytes(path.read_bytes().replace(b"segment 1 ", b"segment 2 ", 1))
@@ -232,7 +255,7 @@ def test_a_series_goes_only_if_a_later_one_covers_the_window(history, cutoff_day
 
 
 def test_a_clock_that_is_far_ahead_costs_one_series_for_each_new_one(history: History) -> None:
-    assert len(prune(history, 10_000)) == 1
+    assert "3 more series have expired" in prune(history, 10_000)[-1]
     assert len(days(history)) == len(CLOCKS) - 1
 
 

@@ -1,0 +1,57 @@
+"""Tests that the golden histories replay to the digests that their releases computed.
+
+A history stores commands, so a change to what an old command does would change old backups.
+"""
+
+import asyncio
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from shardkv.backup import files
+from shardkv.backup.restore import RestoreOptions, restore_to
+from shardkv.cli import backup_history
+from shardkv.cli.failures import Failure
+from tests.formats.make_history import HERE, digests_of
+from tests.support.following import EPOCH, History
+from tests.support.versions import extract
+
+RELEASES = ["0.6.0"]
+
+
+@pytest.fixture(params=RELEASES)
+def golden(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Path, dict]:
+    with tarfile.open(HERE / f"history-{request.param}.tar.gz") as tar:
+        extract(tar, tmp_path)
+    return tmp_path / "history", json.loads((HERE / f"history-{request.param}.json").read_text())
+
+
+def test_every_point_replays_to_the_recorded_digests(golden) -> None:
+    directory, expected = golden
+
+    assert asyncio.run(digests_of(History(directory))) == expected
+
+
+@pytest.mark.slow
+def test_a_point_can_be_extracted_and_restored(golden, tmp_path: Path) -> None:
+    directory, expected = golden
+    time = list(expected)[-3]
+
+    backup_history.extract(str(directory), tmp_path / "backup", time)
+
+    manifest, _ = files.verify(tmp_path / "backup")
+    assert (manifest.made, manifest.exact) == (time, True)
+    assert manifest.settings == {"heal": ("false",)}
+    assert (
+        len(restore_to(tmp_path / "backup", tmp_path / "new", RestoreOptions(), print).nodes) == 4
+    )
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "history", "new"]
+
+
+def test_a_point_from_the_future_is_not_taken_for_the_newest(golden, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(backup_history.time, "time", lambda: EPOCH - 86400)
+
+    with pytest.raises(Failure, match="a clock is wrong"):
+        backup_history.extract(str(golden[0]), tmp_path / "backup", None)
