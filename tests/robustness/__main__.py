@@ -15,6 +15,7 @@ from contextlib import closing
 
 from tests.robustness import probes
 from tests.robustness.campaign import Result, run_seed, shrink
+from tests.robustness.steps import BACKUP_OPS
 
 PROBED_SEEDS_MIN = 300
 RAREST_LISTED = 5
@@ -33,10 +34,12 @@ def main() -> int:
     seeds = range(int(first), int(last or first) + 1)
 
     began, done, failed, hits = time.monotonic(), 0, [], Counter(dict.fromkeys(probes.REQUIRED, 0))
+    calls: Counter[str] = Counter()
     with closing(_results(seeds, options.jobs)) as results:
         for result in results:
             done += 1
             hits.update(result.probes & probes.REQUIRED)
+            calls.update(dict(result.calls))
             if result.failure:
                 failed.append(result)
                 print(f"seed {result.plan.seed} fails", flush=True)
@@ -50,6 +53,8 @@ def main() -> int:
         f"seeds {first}..{seeds[done - 1]}: {done - len(failed)} passed and {len(failed)} failed "
         f"in {seconds:.0f} s"
     )
+    recoveries = ", ".join(f"{calls[op]} {op}" for op in BACKUP_OPS)
+    print(f"the seeds that passed made {calls.total()} calls, including {recoveries}")
     missed = [name for name, count in hits.items() if not count]
     print(f"{len(hits) - len(missed)} of {len(hits)} probes were hit")
     is_probed = done >= PROBED_SEEDS_MIN

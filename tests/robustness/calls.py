@@ -7,17 +7,20 @@ from typing import Any, Final, TypeVar
 
 from tests.robustness import checker
 from tests.robustness.model import KEEP, Permissions, Range, Store
-from tests.robustness.steps import KEYS, REDIS_OPS, SEEN, Call, Event, Outcome, Stall, Step
+from tests.robustness.redis_model import read_all
+from tests.robustness.steps import (
+    BACKUP_OPS,
+    KEYS,
+    REDIS_OPS,
+    SEEN,
+    Call,
+    Event,
+    Outcome,
+    Stall,
+    Step,
+)
 
 COLLECTIONS: Final = ("hash", "set", "list", "zset", "stream")
-READ_ALL: Final = {
-    "string": ("GET",),
-    "hash": ("HGETALL",),
-    "set": ("SMEMBERS",),
-    "list": ("LRANGE", "0", "-1"),
-    "zset": ("ZRANGE", "0", "-1", "WITHSCORES"),
-    "stream": ("XRANGE", "-", "+"),
-}
 NATIVE: Final = ("python", "view", "http", "grpc")
 NO_VIEW: Final = ("python", "http", "grpc")
 FORMATS: Final = ("native", "csv", "jsonl", "json")
@@ -33,11 +36,6 @@ BOUNDS: Final = sorted(
 )
 Words = tuple[str, ...]
 AnyStep = TypeVar("AnyStep", bound=Step | Stall)
-
-
-def read_all(key: str, kind: str) -> Words:
-    name, *options = READ_ALL.get(kind, ("TYPE",))
-    return name, key, *options
 
 
 def _shows_segments(prefix: str) -> bool:
@@ -86,7 +84,7 @@ class CallGenerator:
         for action in [step.call] if isinstance(step, Stall) else [a for _, a in step.actions]:
             if isinstance(action, Event):
                 self._now += action.args[0] if action.name == "sleep" else 1
-            elif not action.op.startswith(("export", "import_", "end_", "renew")):
+            elif not action.op.startswith(("export", "import_", "end_", "renew", *BACKUP_OPS)):
                 seen: Any = dict.fromkeys(KEYS)  # Assume that every condition holds.
                 outcome = Outcome(action.with_versions(seen), self._now, self._now, None)
                 self._guess, _ = checker.apply(self._guess, outcome)

@@ -29,12 +29,14 @@ class Result(NamedTuple):
         failure: What went wrong, or "" if the run passed.
         probes: The rare situations that the run reached.
         hangs: Whether the failure is that the run did not end.
+        calls: How often each operation ran, if the run passed.
     """
 
     plan: Plan
     failure: str
     probes: frozenset[str] = frozenset()
     hangs: bool = False
+    calls: tuple[tuple[str, int], ...] = ()
 
     def report(self) -> str:
         steps = "".join(f"  {step}\n" for step in self.plan.steps)
@@ -75,7 +77,7 @@ def simulate(plan: Plan) -> Result:
         failure = str(error) if is_described else traceback.format_exc(limit=-8)
         failed = plan._replace(steps=plan.steps[: runners[0].position + 1])
         return Result(failed, failure, hangs=isinstance(error, Hung))
-    return Result(plan, "", frozenset(runners[0].probes))
+    return Result(plan, "", frozenset(runners[0].probes), calls=tuple(runners[0].calls.items()))
 
 
 def run_seed(seed: int, length: int = LENGTH) -> Result:

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any, Final
 
-from tests.robustness import native_model, redis_model
+from tests.robustness import backup_model, native_model, redis_model
 from tests.robustness.model import ADMIN_ONLY, DENIED, KEEP, Entry, Error, Permissions, Store
-from tests.robustness.steps import UNKNOWN, Call, Outcome
+from tests.robustness.steps import BACKUP_OPS, UNKNOWN, Call, Outcome
 
 LAG_SECONDS: Final = 1.0
 """How long a plain read or a listing may still see a key after its TTL has elapsed."""
@@ -38,7 +38,8 @@ def apply(store: Store, outcome: Outcome) -> tuple[Store, Any]:
     call, after = outcome.call, store.copy()
     after.user, after.observed = call.user, outcome.result
     after.began, after.ended = outcome.began, outcome.ended
-    operation = getattr(native_model, call.op, None) or getattr(redis_model, call.op)
+    module = backup_model if call.op in BACKUP_OPS else native_model
+    operation = getattr(module, call.op, None) or getattr(redis_model, call.op)
     try:
         return after, operation(after, *call.args)
     except Error as error:
@@ -182,16 +183,24 @@ class Checker:
         for outcome in outcomes:
             store = next(self._expiries(self.states[0], outcome))
             version = "" if outcome.version is None else f" at version {outcome.version}"
+            returned, expected = _differences(outcome.result, apply(store, outcome)[1])
             lines += [
                 f"from {outcome.began:.4f} to {outcome.ended:.4f} s, {outcome.call}",
-                f"    returned {outcome.result!r:.600}{version}",
-                f"    expected {apply(store, outcome)[1]!r:.600}"
-                + " if it came first" * (len(outcomes) > 1),
+                f"    returned {returned!r:.600}{version}",
+                f"    expected {expected!r:.600}" + " if it came first" * (len(outcomes) > 1),
             ]
         for key in sorted({key for outcome in outcomes for key in outcome.call.keys or ()}):
             entry, floor = self.states[0].entries.get(key), self.states[0].floors.get(key, 0)
             lines.append(f"before that, {key!r} was {entry!r:.600}, last seen at version {floor}")
         return "\n".join(lines)
+
+
+def _differences(one: Any, other: Any) -> tuple[Any, Any]:
+    """Return two results without the items on which they agree, if both are dictionaries."""
+    if not (isinstance(one, dict) and isinstance(other, dict)):
+        return one, other
+    keys = sorted(key for key in {*one, *other} if one.get(key) != other.get(key))
+    return {key: one.get(key) for key in keys}, {key: other.get(key) for key in keys}
 
 
 def _set_entry(store: Store, key: str, entry: Entry | None) -> None:

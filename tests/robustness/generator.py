@@ -10,8 +10,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 from typing import Any, Final
 
-from tests.robustness.calls import COLLECTIONS, FORMATS, NATIVE, NO_VIEW, may_overlap, read_all
+from tests.robustness.calls import COLLECTIONS, FORMATS, NATIVE, NO_VIEW, may_overlap
 from tests.robustness.model import ADMIN_ONLY, DATABASE_1, Permissions
+from tests.robustness.recoveries import RecoveryGenerator
+from tests.robustness.redis_model import read_all
 from tests.robustness.stalls import StallGenerator
 from tests.robustness.steps import (
     BYSTANDERS,
@@ -29,7 +31,7 @@ EVENTS: Final = (
     *("pause_gateway", "restart_gateway", "backup_and_restore"),
     *("restart_cluster", "install_snapshot"),
 )
-FEATURES: Final = (
+_MAIN_FEATURES: Final = (
     *INTERFACES,
     *COLLECTIONS,
     *EVENTS,
@@ -37,6 +39,9 @@ FEATURES: Final = (
     *("concurrency", "tiny_segments", "idempotency", "leases", "change_feeds", "scripts"),
     *("databases", "lose_messages", "stalls"),
 )
+FEATURES: Final = (*_MAIN_FEATURES, "points")
+FIRST_SEED_WITH_POINTS: Final = 41
+"""Lower seeds have points only if required. docs/testing.md gives detection rates for them."""
 _GRANTS: Final = (
     *("", "", "app/", "app/", "app/", "app/a", "app/b", "app/{", "app", "etc/", "etc/app/"),
     *("zone/", "{", "{app/"),
@@ -68,7 +73,10 @@ def generate(
 ) -> Plan:
     """Return a plan with `length` random choices, each of which makes one step or a few."""
     rng = Random(f"plan/{seed}")
-    chosen = {name for name in FEATURES if rng.random() < _PROBABILITIES.get(name, 0.5)}
+    chosen = {name for name in _MAIN_FEATURES if rng.random() < _PROBABILITIES.get(name, 0.5)}
+    recovery_rng = Random(f"recoveries/{seed}")
+    if recovery_rng.random() < 0.3 and seed >= FIRST_SEED_WITH_POINTS:
+        chosen.add("points")
     possible = [name for name, needed in _FOCUSES.items() if {*needed} <= {*allowed}]
     implied = [name for name in possible if {*_FOCUSES[name]} <= {*required}]
     focus = rng.choice(implied or [*possible, "", "", ""])
@@ -83,8 +91,9 @@ def generate(
     ]
     for step in steps:
         generator.note(step)
+    extend = RecoveryGenerator(recovery_rng, generator).extend if "points" in features else list
     for _ in range(length):
-        steps += generator.steps(focus)
+        steps += extend(generator.steps(focus))
     return Plan(seed, features, tuple(steps), users)
 
 

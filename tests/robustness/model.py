@@ -2,8 +2,8 @@
 
 The model shares no code with the product, and knows nothing of shards, segments or caches. Each
 operation is a function that changes a `Store` and returns the expected result. The operations are
-in `native_model.py` and `redis_model.py`, and `checker.py` decides when keys expire and in which
-order calls took effect.
+in `native_model.py`, `redis_model.py` and `backup_model.py`, and `checker.py` decides when keys
+expire and in which order calls took effect.
 
 Where the manual allows two results, an operation looks at `Store.observed` to see which one the
 product chose.
@@ -134,6 +134,15 @@ class Export(NamedTuple):
     siblings: frozenset[tuple[str, str]]
 
 
+class Point(NamedTuple):
+    """The state at a point of a continuous backup. Deadlines are relative to a restore."""
+
+    entries: tuple[tuple[str, Entry], ...]
+    siblings: frozenset[tuple[str, str]]
+    locks: tuple[tuple[str, str], ...]
+    pending: tuple[tuple[tuple[str, str], Hashable], ...]
+
+
 @dataclass
 class Store:
     """One possible state of the store, and the call that is being applied to it."""
@@ -147,6 +156,7 @@ class Store:
     watched: dict[str, str] = field(default_factory=dict)
     """The keys of a Redis `WATCH`, and whether each has changed: `no`, `maybe` or `yes`."""
     exported: Export | None = None
+    points: dict[int, Point] = field(default_factory=dict)
     pending: dict[tuple[str, str], Hashable] = field(default_factory=dict)
     """What a call on a key left for a later one: an upload, a lease or a recorded reply."""
     visited: dict[str, Entry | None] = field(default_factory=dict)
@@ -159,12 +169,13 @@ class Store:
     observed: Any = None
 
     def copy(self) -> "Store":
-        names = ("entries", "floors", "locks", "watched", "pending", "visited")
+        names = ("entries", "floors", "locks", "watched", "pending", "visited", "points")
         return replace(self, **{name: dict(getattr(self, name)) for name in names})
 
     def fingerprint(self) -> Hashable:
         tables = (self.entries, self.floors, self.locks, self.watched, self.pending, self.visited)
-        return *[frozenset(table.items()) for table in tables], self.siblings, self.exported
+        items = [frozenset(table.items()) for table in (*tables, self.points)]
+        return *items, self.siblings, self.exported
 
     def may_read(self, key: str) -> bool:
         return self.users[self.user].covers(key)

@@ -334,7 +334,10 @@ def delete_file(store: Store, key: str) -> None:
 
 
 def acquire(store: Store, name: str, owner: str) -> bool:
-    return store.locks.setdefault(name, owner) == owner
+    """Take a free lock. A restored claim blocks even a client with the same owner's name."""
+    is_free = name not in store.locks
+    store.locks.setdefault(name, owner)
+    return is_free
 
 
 def release(store: Store, name: str, owner: str) -> None:

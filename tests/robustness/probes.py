@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from tests.robustness import checker
 from tests.robustness.model import DENIED, Entry, Range, Store
 from tests.robustness.redis_model import RESERVED
-from tests.robustness.steps import Call, Outcome
+from tests.robustness.steps import BACKUP_OPS, Call, Outcome
 
 SEGMENTED_ELEMENTS: Final = 25
 """With tiny segments, a collection of this size does not fit in its head."""
@@ -19,6 +19,7 @@ _INTERFACES: Final = ("python", "http", "grpc")
 _STALLED: Final = {
     "export": "an export",
     "import_": "an import",
+    "restore_prefix": "a prefix restore",
     "write_file": "an upload",
     "read_file": "a download",
     "redis": "a Redis command",
@@ -33,6 +34,7 @@ _WRITES: Final = {
     "expire": "a TTL change",
     **dict.fromkeys(("delete_range", "delete_prefix"), "a range delete"),
 }
+_SHAPES: Final = ("a chunked file", "a segmented collection")
 _LEVELS: Final = ("one", "quorum", "all")
 
 REQUIRED: Final = frozenset(
@@ -64,6 +66,8 @@ REQUIRED: Final = frozenset(
         "a segmented collection changes while the sweep is stalled",
         "a chunked file changes while the file collector is stalled",
         "an overdue key is written while expiry is stalled",
+        *[f"a point is made while {each} is stalled" for each in ("a move", "a transaction")],
+        *[f"a prefix restore brings back {each}" for each in _SHAPES],
     }
 )
 
@@ -101,6 +105,10 @@ def hit(outcome: Outcome, context: Context) -> Iterator[str]:
         user, keys = context.before.users[call.user], [write[1] for write in call.args[1]]
         if all(map(user.covers, keys)) and any(user.covers(key, write=True) for key in keys):
             yield f"{call.via}: a transaction writes a writable and a read-only key"
+    if call.op == "restore_prefix":
+        after = checker.apply(context.before, outcome)[0].entries
+        for key in after.keys() - context.before.entries.keys():
+            yield f"a prefix restore brings back {_shape(after[key], context) or 'a value'}"
     if context.held:
         yield from _during_stall(outcome, context)
 
@@ -137,7 +145,12 @@ def _during_stall(outcome: Outcome, context: Context) -> Iterator[str]:
     call, before = outcome.call, context.before.entries
     if call.op == "get" and call.args[0] == context.moving and "move_shard" in context.still_held:
         yield f"a {call.args[-1]} read of a key that is being copied"
-    if call.op.startswith(("export", "import_", "end_")):
+    if call.op == "point":
+        if "move_shard" in context.still_held:
+            yield "a point is made while a move is stalled"
+        if context.stalled is not None and context.stalled.op == "txn":
+            yield "a point is made while a transaction is stalled"
+    if call.op.startswith(("export", "import_", "end_", *BACKUP_OPS)):
         return
     after = checker.apply(context.before, outcome)[0].entries
     changed = [key for key in {*before, *after} if before.get(key) != after.get(key)]

@@ -28,7 +28,7 @@ from tests.support.redis_mirror import connected
 
 REAL_FEATURES: Final = frozenset(FEATURES) - {
     *("users", "siblings", "collect_files", "jump_clock", "pause_gateway", "backup_and_restore"),
-    *("restart_cluster", "install_snapshot", "lose_messages", "stalls"),
+    *("restart_cluster", "install_snapshot", "lose_messages", "stalls", "points"),
 }
 """The others need virtual time, a simulated network, or more than a short run."""
 TINY_SEGMENTS: Final = (

@@ -17,6 +17,14 @@ WRONGTYPE: Final = Error("WRONGTYPE")
 RESERVED: Final = re.compile(r"\{.*\}/list/[0-9a-f]{16}(/\d+)?")
 """Keys of this form are invisible to Redis clients."""
 _EMPTY: Final = {"hash": (), "set": frozenset(), "list": (), "zset": (), "stream": (0, ())}
+READ_ALL: Final = {
+    "string": ("GET",),
+    "hash": ("HGETALL",),
+    "set": ("SMEMBERS",),
+    "list": ("LRANGE", "0", "-1"),
+    "zset": ("ZRANGE", "0", "-1", "WITHSCORES"),
+    "stream": ("XRANGE", "-", "+"),
+}
 COMMANDS: Final[dict[str, tuple[Callable[..., Any], slice, bool]]] = {}
 """For each command: its function, the positions of its keys, and whether it writes."""
 
@@ -35,6 +43,11 @@ class Unordered:
 
     def _groups(self, items: Sequence[Any]) -> list[list[Any]]:
         return sorted(list(items[at : at + self.width]) for at in range(0, len(items), self.width))
+
+
+def read_all(key: str, kind: str) -> tuple[str, ...]:
+    name, *options = READ_ALL.get(kind, ("TYPE",))
+    return name, key, *options
 
 
 def keys_of(words: Sequence[str]) -> Sequence[str]:

@@ -10,13 +10,13 @@ from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
 from simulator.watchdog import Hung, task_stacks
 from tests.robustness import probes
-from tests.robustness.calls import COLLECTIONS, read_all
+from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends.python_client import ClientState
 from tests.robustness.frontends.replies import Versioned, visible
 from tests.robustness.gates import Gate
 from tests.robustness.model import MISMATCH, Error
-from tests.robustness.redis_model import RESERVED
+from tests.robustness.redis_model import RESERVED, read_all
 from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Plan, Stall, Step
 
 T = TypeVar("T")
@@ -27,10 +27,13 @@ STALL_SECONDS_MAX: Final = 7.0
 DISRUPTIONS: Final = {
     **dict.fromkeys(("move_shard", "failover", "jump_clock", "hinted_put", "lose_messages"), 1.0),
     **dict.fromkeys(("backup_and_restore", "restart_cluster", "install_snapshot"), 65.0),
+    "restore_to_point": 1.0,
 }
 """Actions that postpone expiry, and how much they may add to a TTL beyond their own duration."""
 _POSTPONING_JOBS: Final = frozenset({"move_shard", "expire_keys"})
-_COLLECTED: Final = frozenset({"write_file", "read_file", "export", "import_"})
+_REPLACING_CLUSTER: Final = frozenset({"backup_and_restore", "restore_to_point"})
+_IMPORTS: Final = ("import_", "restore_prefix")
+_COLLECTED: Final = frozenset({"write_file", "read_file", "export", *_IMPORTS})
 """The calls that fail if a collector deletes their chunks or segments while they are stalled."""
 
 
@@ -80,6 +83,7 @@ class Runner:
     Attributes:
         position: The number of steps that have been checked.
         probes: How often each of the situations in `probes.py` was reached.
+        calls: How often each operation has run.
     """
 
     def __init__(
@@ -91,14 +95,16 @@ class Runner:
         self._seen: dict[str, int] = {}
         self._stalled_jobs: dict[str, str] = {}  # The key that each job was started for.
         self._has_segments = False
+        self._restorable: set[int] = set()  # The points of the current cluster.
         self.position = 0
         self.probes: Counter[str] = Counter()
+        self.calls: Counter[str] = Counter()
 
     async def run(self, plan: Plan) -> None:
         """Raise `Violation` at the first outcome that the model does not allow, or `Hung`."""
         self._has_segments = "tiny_segments" in plan.features
         for step in plan.steps:
-            if step == Step.of(Event("backup_and_restore")):
+            if isinstance(step, Step) and _REPLACING_CLUSTER & {*_names(step.actions[0][1])}:
                 await self._finish_open_tasks()  # Their clients use the old cluster.
             await _in_time(
                 self._run_stall(step) if isinstance(step, Stall) else self._run_step(step)
@@ -137,7 +143,7 @@ class Runner:
             await asyncio.sleep(1)  # Its last requests are still in flight.
         if was_collected := _was_collected(outcome, meanwhile):
             self.probes[probes.collected(call)] += 1
-        if outcome.result == UNKNOWN or (was_collected and call.op == "import_"):
+        if outcome.result == UNKNOWN or (was_collected and call.op in _IMPORTS):
             outcome = outcome._replace(result=UNKNOWN, ended=self._time())
         elif was_collected:
             outcome = None  # It had no effect.
@@ -150,7 +156,9 @@ class Runner:
         for each in meanwhile[len(overlapping) :]:
             self._check(each)
         if outcome is not None and outcome.result == UNKNOWN and call.keys is None:
-            rest.insert(0, Step.of(call))
+            await self._run_step(Step.of(call))
+            if call.op == "restore_prefix":  # The first attempt may have started some TTLs.
+                self._checker.shift_deadlines(outcome.began - self._time(), 0)
         for step in rest:
             await self._run_step(step)
 
@@ -211,6 +219,10 @@ class Runner:
                 return export is not None and not (
                     key and any(not name.startswith("app/") for name, _ in export.entries)
                 )
+            case "restore_to_point":
+                return key in self._restorable
+            case "restore_prefix":
+                return key in states[0].points
             case "delete_many":  # The Python client deletes each key on its own, so some may go.
                 user = states[0].users[action.user]
                 permitted = {user.covers(key, write=True) for key in action.args}
@@ -229,8 +241,10 @@ class Runner:
 
     async def _perform(self, delay: float, action: Call | Event) -> Outcome | None:
         await asyncio.sleep(delay)
+        if _REPLACING_CLUSTER & {*_names(action)}:
+            self._watcher, self._restorable = "", set()
         if isinstance(action, Event):
-            if action.name in ("restart_gateway", "backup_and_restore"):
+            if action.name == "restart_gateway":
                 self._watcher = ""
             if action.name == "stall":
                 self._stalled_jobs[action.args[0]] = action.args[2]
@@ -241,6 +255,9 @@ class Runner:
         call, began = action.with_versions(self._seen), self._time()
         if call.op == "watch":
             self._watcher = call.via
+        elif call.op == "point":
+            self._restorable.add(call.args[0])
+        self.calls[call.op] += 1
         result, version = await self._call(call), None
         if isinstance(result, Versioned):
             result, version = result
@@ -296,7 +313,7 @@ def _was_collected(outcome: Outcome, meanwhile: list[_Performed]) -> bool:
     op = outcome.call.op
     # A gateway also sweeps all homes of a key at which it creates a large collection.
     sweeps = any(each.names & {"sweep", "redis", "script"} for each in meanwhile)
-    is_swept = op == "import_" and sweeps
+    is_swept = op in _IMPORTS and sweeps
     # The file collector runs in the background, but leaves everything alone for a second.
     had_time = op in _COLLECTED and outcome.ended - outcome.began > 1
     return outcome.result == Error("unavailable") and (is_swept or had_time)

@@ -44,16 +44,16 @@ from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
 from shardkv.server.key_expiry import KeyExpirer
 from simulator.cluster import SimCluster, SimNode
-from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
+from tests.robustness.frontends import backups, grpc_api, http_api, python_client, redis_api
 from tests.robustness.gates import Gate, GatedTransport
 from tests.robustness.model import Error
-from tests.robustness.steps import KEYS, Call, Plan, StallPoint
+from tests.robustness.steps import BACKUP_OPS, KEYS, Call, Plan, StallPoint
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.redis_keys import use_tiny_segments
-from tests.support.simulated_restore import restore_backup
+from tests.support.simulated_restore import restore_backup, restore_cut
 from tests.support.users import NOBODY, SALT, bearer, secret, user
 
 NSHARDS: Final = 4
@@ -109,6 +109,7 @@ class SimulatedDeployment:
         self._gateways: dict[str, _Gateway] = {}
         self._clerks: dict[tuple[str, str], Clerk] = {}
         self._clusters = self._processes = 0
+        self._points: dict[int, backups.Extracted] = {}
         self.gates: dict[str, Gate] = defaultdict(Gate)
         self._jobs: dict[str, asyncio.Task[None]] = {}
         self.users = {
@@ -176,6 +177,8 @@ class SimulatedDeployment:
             cluster, Authenticator(UserIndex(1, self._table), silent), self._clusters
         )
         self._clerks = {}
+        history = self._directory / f"history-{self._clusters}"
+        self._backup = backups.ContinuousBackup(cluster, history)
         self.admin = self._clerk("admin", "python")
         await self._settle()
         self._front = self._new_front()
@@ -185,6 +188,7 @@ class SimulatedDeployment:
         for job in list(self._jobs):
             await self.resume(job)
         await self.clients.close()
+        await self._backup.close()
         for gateway in self._gateways.values():
             await gateway.close()
         await self._front.close()
@@ -238,6 +242,9 @@ class SimulatedDeployment:
     def frontend(self, call: Call) -> Any:
         if call.op == "hinted_put":
             return self
+        if call.op in BACKUP_OPS:
+            kv = self._clerk(call.user, call.process)
+            return backups.Backups(kv, self.clients, self._backup, self._points, self._restore)
         match call.via:
             case "python" | "python2":
                 return python_client.Python(self._clerk(call.user, call.process), self.clients)
@@ -267,7 +274,7 @@ class SimulatedDeployment:
         except RpcError as error:
             raise Error(error.error_type or str(error)) from error
 
-    async def _export_native(self, kv: Clerk, prefix: str, directory: Path, keep_ttl: bool) -> None:
+    async def _export_native(self, kv: Any, prefix: str, directory: Path, keep_ttl: bool) -> None:
         async def rows() -> AsyncIterator[Any]:
             async for row in kv.list_for_export(prefix.encode()):
                 yield row
@@ -421,6 +428,14 @@ class SimulatedDeployment:
         await self.close()
         restored = self._new_cluster()
         await restore_backup(self.cluster, restored, self._write_after_backup)
+        await self._connect(restored)
+
+    async def _restore(self, point: backups.Extracted) -> None:
+        """Continue on a new cluster that is restored from a point of the current one."""
+        await self.close()
+        await self._write_after_backup()
+        restored = self._new_cluster()
+        await restore_cut(self.cluster, restored, point.cut, point.chunks())
         await self._connect(restored)
 
     async def _write_after_backup(self) -> None:

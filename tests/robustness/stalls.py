@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
-from tests.robustness.calls import FORMATS, NO_VIEW, CallGenerator, may_overlap, read_all
+from tests.robustness.calls import FORMATS, NO_VIEW, CallGenerator, may_overlap
+from tests.robustness.redis_model import read_all
 from tests.robustness.steps import KEYS, Call, Event, Stall, StallPoint, Step
 
 _PASSED_MAX: Final = {

@@ -12,6 +12,8 @@ SEEN: Final = "seen"
 """Stands for the last version that any client has seen for the key that the argument is about."""
 REDIS_OPS: Final = ("redis", "script", "exec_watched")
 """The operations whose arguments are Redis commands."""
+BACKUP_OPS: Final = ("point", "restore_to_point", "restore_prefix")
+"""The operations of `backup_model.py`."""
 _KEY_ARGUMENTS: Final = {
     **dict.fromkeys(("delete_many", "snapshot", "get_many"), slice(None)),
     "misplace_option": slice(1, 2),
@@ -19,7 +21,7 @@ _KEY_ARGUMENTS: Final = {
 }
 _WHOLE_STORE: Final = (
     *("list_keys", "scan", "list_files", "watch_prefix", "delete_prefix", "delete_range"),
-    *("scan_range", "export", "import_", "exec_watched"),
+    *("scan_range", "export", "import_", "exec_watched", *BACKUP_OPS),
 )
 
 
@@ -27,7 +29,8 @@ class Call(NamedTuple):
     """A client's call. `op` names a function of the model, and `args` are its arguments."""
 
     via: str
-    """`python`, `python2` (another client), `view`, `http`, `grpc`, `redis0` or `redis1`."""
+    """`python`, `python2` (another client), `view`, `http`, `grpc`, `redis0`, `redis1` or
+    `backup`."""
     user: str
     op: str
     args: tuple[Any, ...]

@@ -208,6 +208,27 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ),
         MOVES,
     ),
+    # Points and restores
+    "a point aborts the prepared part of a committed transaction": (
+        Edit("shardkv.backup.settling", "id_, id_ in committed)", "id_, False)"),
+        ("points", "stalls"),
+    ),
+    "a restore to a point reuses versions": (
+        Edit(
+            "shardkv.backup.restore",
+            "rows.put(prefix + VERSIONS, encode_versions(start, start, start))",
+            "pass",
+        ),
+        ("points",),
+    ),
+    "a prefix restore overwrites a value": (
+        Edit("shardkv.client.row_import", "value, ttl=ttl, if_version=0)", "value, ttl=ttl)"),
+        ("points",),
+    ),
+    "a prefix restore overwrites a key that is created while it writes segments": (
+        Edit("shardkv.client.row_import", "Version(0) if if_absent else None", "None"),
+        (*LARGE, "points"),
+    ),
     # The generator was tuned on the bugs above, and not on these.
     "the sweep does not read the head again": (
         Edit(

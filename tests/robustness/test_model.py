@@ -22,7 +22,10 @@ REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes", "scripts", "d
 
 @pytest.mark.parametrize(
     "name",
-    ["model", "native_model", "redis_model", "checker", "steps", "calls", "stalls", "generator"],
+    [
+        *("model", "native_model", "redis_model", "backup_model", "checker", "steps", "calls"),
+        *("stalls", "recoveries", "generator"),
+    ],
 )
 def test_the_model_imports_nothing_from_the_product(name: str) -> None:
     tree = ast.parse(Path(__file__).with_name(f"{name}.py").read_text())

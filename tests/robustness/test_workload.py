@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.robustness.campaign import Result, run_seed, shrink
+from tests.robustness.campaign import Result, run_seed, shrink, simulate
 from tests.robustness.generator import generate
-from tests.robustness.steps import Call, Event, Plan, Stall, StallPoint, Step
+from tests.robustness.steps import BACKUP_OPS, Call, Event, Plan, Stall, StallPoint, Step
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.patches
@@ -15,6 +15,14 @@ def test_every_outcome_agrees_with_the_model(seed: int) -> None:
     result = run_seed(seed)
 
     assert not result.failure, result.report()
+
+
+@pytest.mark.slow
+def test_points_and_restores_agree_with_the_model() -> None:
+    result = simulate(generate(13, 15, required=("points",)))
+
+    assert not result.failure, result.report()
+    assert dict(result.calls).keys() >= {*BACKUP_OPS}
 
 
 def test_a_seed_always_gives_the_same_plan() -> None:

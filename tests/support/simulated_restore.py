@@ -23,7 +23,7 @@ from shardkv.backup.restore import (
     rewrite_group,
 )
 from shardkv.util.backoff import RateLimit
-from simulator.cluster import SimCluster
+from simulator.cluster import SimCluster, SimNode
 from tests.support.memory_backups import MemorySink
 
 TIMEOUT_SECONDS: Final = 30.0
@@ -42,20 +42,27 @@ async def restore_backup(
         new: A cluster with the same groups and number of shards that has never been started.
         after_backup: Runs while `old` still serves requests.
     """
+    sink = MemorySink()
+    cut = await _take_backup(old, sink)
+    if after_backup is not None:
+        await after_backup()
+    await restore_cut(old, new, cut, sink.chunks)
+
+
+async def restore_cut(
+    old: SimCluster, new: SimCluster, cut: ConsistentCut, chunks: Mapping[GroupId, list[bytes]]
+) -> None:
+    """Like `restore_backup`, for a settled backup of `old` that was taken at any earlier time."""
     assert not any(node.starts for node in new.nodes.values()), (
         "the new cluster was already started"
     )
     assert new.nshards == old.nshards, "the clusters have different numbers of shards"
-    sink = MemorySink()
-    cut = await _take_backup(old, sink)
     assert cut.groups.keys() == new.placement.keys(), "the clusters have different groups"
-    if after_backup is not None:
-        await after_backup()
     for node in old.nodes.values():
         node.kill()
     indexes = {gid: group.last.index for gid, group in cut.groups.items()}
     new.oracle.inherit(old.oracle, indexes)
-    config = await _create_first_replicas(new, cut, sink.chunks)
+    config = await _create_first_replicas(new, cut, chunks)
     async with asyncio.timeout(TIMEOUT_SECONDS):
         for node in new.nodes.values():
             await node.start()
@@ -64,12 +71,18 @@ async def restore_backup(
             await asyncio.sleep(0.02)
 
 
+def serve_admin(cluster: SimCluster, node: SimNode) -> bool:
+    """Make a node serve its status, which backups need. Return False if it is not running."""
+    if not node.running or node.host is None or node.assembly is None:
+        return False
+    if cluster.heal is None:  # Nodes with self-healing serve it already.
+        node.serve_admin(node.host.boot, cluster.chance.rng(f"admin/{node.name}"))
+    return True
+
+
 async def _take_backup(cluster: SimCluster, sink: MemorySink) -> ConsistentCut:
-    # `BackupCreator` needs every node's status, which only nodes with self-healing serve already.
-    if cluster.heal is None:
-        for node in cluster.nodes.values():
-            if node.running and node.host is not None:
-                node.serve_admin(node.host.boot, cluster.chance.rng(f"admin/{node.name}"))
+    for node in cluster.nodes.values():
+        serve_admin(cluster, node)
     transport = cluster.network.transport(Address("backup"))
     clerk, controller = cluster.client()
     try:
