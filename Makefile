@@ -125,7 +125,14 @@ $(VENV)/.queues: $(DEV_STAMP) Makefile
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(QUEUES)
 	@touch $@
 
-release-tests: $(VENV)/.frames $(VENV)/.queues  ## run the tests marked `release`
+# The tests of backups to s3:// URLs start MinIO, and are skipped without it.
+$(VENV)/.s3: $(DEV_STAMP)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check s3fs
+	@command -v minio > /dev/null || micromamba create -qy -p $(abspath $(VENV))/minio -c conda-forge minio-server \
+		|| echo 'MinIO is missing, so the tests of s3:// backups will be skipped' >&2
+	@touch $@
+
+release-tests: $(VENV)/.frames $(VENV)/.queues $(VENV)/.s3  ## run the tests marked `release`
 	$(RELEASE_TESTS) -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
 
 # CI runs the release tests in three parts. A single file of simulations can take longer than all others

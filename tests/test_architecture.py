@@ -46,7 +46,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "httptools": ("shardkv/http/server.py",),
     "lupa": ("shardkv/redis/commands/lua.py",),
-    "fsspec": ("shardkv/filesystem.py",),
+    "fsspec": ("shardkv/filesystem.py", "shardkv/backup/history/remote.py"),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
     "uvloop": ("shardkv/process/run.py",),
     "socket": ("labrpc/grpc/*", "shardkv/*"),

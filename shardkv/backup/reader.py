@@ -36,7 +36,7 @@ from shardkv.statemachine.ttl import TtlTable
 from shardkv.types import ABSENT, Living, Row
 
 SEGMENTS_PROBED: Final = 4
-"""How many rows below a possible home are examined, as in `client/user_keys.py`."""
+"""How many rows below a possible home are examined, as in `shardkv/client/user_keys.py`."""
 
 
 class _Shard(NamedTuple):

@@ -79,6 +79,10 @@ def start_backup(parent: Path, now: float) -> files.BackupWriter:
     return files.BackupWriter(parent / backup_name(now), staging=STAGING)
 
 
+def is_url(place: str) -> bool:
+    return re.match(r"[a-z][a-z0-9+.-]*://", place, re.ASCII | re.IGNORECASE) is not None
+
+
 def is_history(directory: Path) -> bool:
     """Return whether a directory has a series that `--follow` wrote."""
     names = (path.name for path in directory.iterdir()) if file_checks.is_dir(directory) else ()
@@ -90,6 +94,8 @@ def check_single_backup(directory: Path) -> None:
 
     The caller must choose, because the names may come from a wrong clock or from several clusters.
     """
+    if is_url(str(directory).replace(":/", "://", 1)) and not file_checks.exists(directory):
+        raise BackupDamaged("a backup at a URL must first be fetched with `shardkv backup extract`")
     if not file_checks.is_dir(directory) or file_checks.exists(directory / manifests.NAME):
         return
     found = [path for path in _newest_first(directory) if path.suffix != DELETING]

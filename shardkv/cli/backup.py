@@ -61,6 +61,7 @@ Examples:
   shardkv backup ./backups --keep 7
   shardkv backup verify ./backup-1
   shardkv backup ./history --follow --keep-days 7
+  shardkv backup s3://bucket/history --follow
   shardkv backup list ./history
   shardkv backup extract ./history ./backup-2 --at '14:03 UTC'
 """
@@ -99,7 +100,7 @@ Examples:
     "--keep-days",
     type=BoundedInt(1, KEEP_DAYS_MAX),
     metavar="DAYS",
-    help="With --follow, delete series that are not needed for the last DAYS, "
+    help="In a history, delete series that are not needed for the last DAYS, "
     "one for each new series.  [default: keep all]",
 )
 @single_option(
@@ -129,32 +130,39 @@ def backup(
     With --keep, DIR holds a series of backups. Old ones are deleted only after the new one is
     complete, and only if --keep created them for the same cluster. Only intact backups count. If
     an old backup cannot be deleted, the command warns but exits with status 0, so that a scheduler
-    does not repeat it. The run is then not recorded for monitoring, so the backup alerts fire.
+    does not repeat it. The run is then not recorded for monitoring, so the backup alerts fire
+    unless another backup succeeds.
 
     With --follow, DIR holds a history: snapshots, the writes after them, and a point every few
     seconds. `list` shows its points, gaps and prefix deletes. `extract` turns a point into an
     ordinary backup in NEW_DIR, for `shardkv restore` or `shardkv export --from`.
 
+    DIR can be an fsspec URL, such as s3://bucket/path, which always holds a history. Without
+    --follow, the command adds a single point to it.
+
     With `verify`, check the integrity of a backup, or replay a whole history. `verify`, `list` and
     `extract` do not need a cluster.
     """
     action, places = _parse_words(words)
-    for flag, is_given, is_allowed, form in (
-        ("--keep", keep is not None, not (action or follow), "a single backup"),
-        ("--follow", follow, not action, "`shardkv backup DIR`"),
-        ("--every", every is not None, follow, "--follow"),
-        ("--keep-days", keep_days is not None, follow, "--follow"),
-        ("--at", at is not None, action == "extract", "`extract`"),
+    is_remote = retention.is_url(places[0])
+    is_upload = is_remote and not (action or follow)
+    form = f"`{action}`" if action else "--follow" if follow else "a URL" if is_remote else ""
+    for flag, is_given, is_allowed, advice in (
+        ("--keep", keep is not None, not form, "a history has --keep-days"),
+        ("--follow", follow, not action, "it is for `shardkv backup DIR`"),
+        ("--every", every is not None, follow, "it is for --follow"),
+        ("--keep-days", keep_days is not None, follow or is_upload, "it is for --follow and URLs"),
+        ("--at", at is not None, action == "extract", "it is for `extract`"),
     ):
         if is_given and not is_allowed:
-            other = f"`{action}`" if action else "--follow" if follow else "a single backup"
-            raise click.UsageError(f"{flag} cannot be combined with {other}; it is for {form}")
+            other = form or "a single backup"
+            raise click.UsageError(f"{flag} cannot be combined with {other}; {advice}")
     if every is not None and every < 1:
         raise click.UsageError("--every must be at least 1 second")
     directory = PathType().convert(places[-1], None, None)
-    if not (action or follow):
+    if not form:
         _back_up_once(request, directory, rate, wait, keep)
-    elif action == "verify" and not retention.is_history(directory):
+    elif action == "verify" and not (is_remote or retention.is_history(directory)):
         retention.check_single_backup(directory)
         _print_summary(request, directory, files.verify(directory, report)[0])
     else:
@@ -162,6 +170,8 @@ def backup(
 
         if follow:
             backup_history.follow(request, places[0], rate, every or EVERY_DEFAULT, keep_days)
+        elif is_upload:
+            backup_history.upload(request, places[0], rate, wait, keep_days)
         elif action == "extract":
             _print_summary(request, directory, backup_history.extract(places[0], directory, at))
         elif action == "list":
@@ -180,6 +190,8 @@ def _parse_words(words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
         forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
         count = "exactly one DIR" if len(expected) == 1 else "DIR and NEW_DIR"
         raise click.UsageError(f"expected {count}: `shardkv backup DIR`, {', '.join(forms)}")
+    if action == "extract" and retention.is_url(places[1]):
+        raise click.UsageError("NEW_DIR must be a local directory")
     if "-" in places:
         raise click.UsageError(
             "a backup must be a directory; to write to a pipe, use `shardkv export '' -`"

@@ -22,12 +22,14 @@ from shardkv.backup.cluster import ClusterAccess
 from shardkv.backup.history import catalog, replay
 from shardkv.backup.history.catalog import EVERY_SECONDS_MAX, GAP_SECONDS, Point, Series, Summary
 from shardkv.backup.history.follower import Follower
+from shardkv.backup.history.remote import RemoteTarget
 from shardkv.backup.history.segments import SERIES_NAME, RangeDelete
 from shardkv.backup.history.series_writer import Environment
 from shardkv.backup.history.targets import LocalTarget, Target
 from shardkv.backup.history.times import format_time, parse_time
+from shardkv.backup.manifest import NAME as MANIFEST
 from shardkv.backup.manifest import Manifest
-from shardkv.backup.retention import check_single_backup
+from shardkv.backup.retention import check_single_backup, is_url
 from shardkv.cli.backup_settings import fetch_settings, report
 from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import refused, usage_error
@@ -43,18 +45,26 @@ _POINT_ID: Final = re.compile(rf"{SERIES_NAME.pattern}/\d+", re.ASCII)
 
 def follow(request: Request, place: str, rate: int, every: float, keep_days: int | None) -> None:
     """Run `backup --follow` until SIGINT or SIGTERM."""
-    target = LocalTarget(Path(place).absolute())
-    keep_seconds = None if keep_days is None else keep_days * DAY_SECONDS
 
     async def work() -> None:
-        async with _connected(request, target, rate) as env:
-            follower = Follower(env, every, keep_seconds)
-            async with contextlib.aclosing(follower):
-                await follower.start(resume=True)
-                await follower.run()
+        async with _started(request, place, rate, every, keep_days) as follower:
+            await follower.run()
 
-    with target.locked():
-        run(_until_signal(work))
+    run(_until_signal(work))
+
+
+def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> None:
+    """Run `backup URL`, which writes a series with a single point."""
+
+    async def work() -> tuple[str, int]:
+        async with _started(request, url, rate, None, keep_days) as follower:
+            return follower.current.name, await follower.take_one(wait)
+
+    series, point = run(work())
+    if request.as_json:
+        print_json({"series": series, "made": format_time(point), "exact": True})
+    else:
+        sys.stdout.write(f"backup {series}: created {format_time(point)}\n")
 
 
 async def _until_signal(work: Callable[[], Awaitable[None]]) -> None:
@@ -66,12 +76,19 @@ async def _until_signal(work: Callable[[], Awaitable[None]]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _connected(request: Request, target: Target, rate: int) -> AsyncIterator[Environment]:
-    async with connect_controller(request, "backup") as (client, conn):
+async def _started(
+    request: Request, place: str, rate: int, every: float | None, keep_days: int | None
+) -> AsyncIterator[Follower]:
+    """Start a backup that makes a point `every` so many seconds, or once if that is None."""
+    target = _target(place)
+    async with contextlib.AsyncExitStack() as stack:
+        if isinstance(target, LocalTarget):
+            stack.enter_context(target.locked())
+        client, conn = await stack.enter_async_context(connect_controller(request, "backup"))
         conn.require_backup_permission()
         for line in await backup_warnings(conn):
             report(line)
-        yield Environment(
+        env = Environment(
             cluster=ClusterAccess(conn.transport, client, RateLimit(rate * MIB)),
             cluster_id=conn.cluster.hex(),
             target=target,
@@ -81,20 +98,33 @@ async def _connected(request: Request, target: Target, rate: int) -> AsyncIterat
             settings=partial(fetch_settings, conn),
             report=report,
         )
+        keep_seconds = None if keep_days is None else keep_days * DAY_SECONDS
+        follower = Follower(env, every or EVERY_SECONDS_MAX, keep_seconds)
+        stack.push_async_callback(follower.aclose)
+        await follower.start(resume=every is not None and isinstance(target, LocalTarget))
+        yield follower
+
+
+def _target(place: str) -> Target:
+    if place.startswith("memory://"):
+        raise usage_error("a backup to memory:// would be lost when the command exits")
+    place = place.removeprefix("file://")  # fsspec would not sync the files.
+    return RemoteTarget(place) if is_url(place) else LocalTarget(Path(place).absolute())
 
 
 def _open_history(place: str) -> tuple[Target, list[Series]]:
-    directory = Path(place)
-    target = LocalTarget(directory)
-    history = catalog.list_series(target)
-    if not history:
-        check_single_backup(directory)
-        is_backup = file_checks.exists(directory / "manifest")
-        what = (
-            "a single backup, which does not need to be extracted" if is_backup else "not a history"
-        )
-        raise refused(f"{quoted(place)} is {what}; `shardkv backup DIR --follow` writes one")
-    return target, history
+    target, reason = _target(place), "is not a history"
+    try:
+        if history := catalog.list_series(target):
+            return target, history
+    except FileNotFoundError as error:
+        reason += f" ({error.strerror})"
+    if not is_url(place):
+        check_single_backup(Path(place))
+        if file_checks.exists(Path(place) / MANIFEST):
+            reason = "is a single backup, which does not need to be extracted"
+    name = re.sub(r"//[^/]*@", "//", place)  # A URL may contain a password.
+    raise refused(f"{quoted(name)} {reason}; `shardkv backup DIR --follow` writes a history")
 
 
 def list_points(request: Request, place: str) -> None:

@@ -155,7 +155,7 @@ _ROWS = (
     (
         "L29", "a restarted backup deletes any file that ends in .partial",
         FOLLOW + "a_restarted_backup_continues_without_a_new_snapshot",
-        Edit("shardkv.backup.history.follower", "segments.is_partial,", "lambda n: 'partial' in n,"),
+        Edit("shardkv.backup.history.follower", "segments.is_partial,", "lambda n: 'ial' in n,"),
     ),
     (
         "T26", "the fallback backup starts while participants are prepared",

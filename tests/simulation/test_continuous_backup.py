@@ -324,6 +324,35 @@ async def test_a_durable_point_is_recorded_for_monitoring(scene, history, patch)
     assert last_point_time(directory) == last_backup_time(directory) > history.now() - 5
 
 
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("groups", "delay", "age_max"), [(2, 0.03, 15), (2, 0.1, 45), (100, 0.0, 15)]
+)
+def test_points_stay_fresh_over_slow_links_and_with_many_groups(groups, delay, age_max, tmp_path):
+    """With a delay of 0.1 s each way, a point takes twice the nodes' budget for 10 seconds."""
+
+    async def main() -> None:
+        async with quiet_cluster("fresh", groups=groups, joined=groups) as scene:
+            history, call = History(tmp_path, scene.cluster), scene.transport.call
+
+            async def delayed(to, method, body, *, timeout):
+                await asyncio.sleep(delay)
+                reply = await call(to, method, body, timeout=timeout)
+                await asyncio.sleep(delay)
+                return reply
+
+            scene.transport.call = delayed
+            async with history.following(scene.access(), every=10):
+                for number in range(3000 if delay else 400):
+                    await scene.kv.put(b"key %d" % (number % 20), b"")
+                    await asyncio.sleep(0.03)
+                times = [*(point.time for point in history.points), history.now()]
+            assert max(later - earlier for earlier, later in pairwise(times)) < age_max
+            assert await history.check_every_point() > 1
+
+    run(main(), seed="fresh")
+
+
 if __name__ == "__main__":
     first, last = map(int, sys.argv[1:])
     total = 0

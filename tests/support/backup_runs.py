@@ -67,7 +67,7 @@ async def quiet_cluster(
     chance = Chance(name)
     heal = HealPolicy(heal=False, uneven_seconds=1e6)
     cluster = SimCluster(
-        chance, nodes=4, groups=groups, nshards=6, heal=heal, compaction=compaction
+        chance, nodes=4, groups=groups, nshards=max(6, groups), heal=heal, compaction=compaction
     )
     await cluster.start()
     kv, controller = cluster.client()

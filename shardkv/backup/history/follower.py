@@ -17,6 +17,7 @@ from raft.types import GroupId
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardkv.backup.cluster import Survey, TryAgain
 from shardkv.backup.completion import report_completion
+from shardkv.backup.create import BackupFailed
 from shardkv.backup.history import catalog, pruning, segments
 from shardkv.backup.history.segments import Segment
 from shardkv.backup.history.series_writer import Environment, SeriesWriter
@@ -24,7 +25,7 @@ from shardkv.backup.history.times import format_compact, format_time
 from shardkv.backup.points import Leader, PointMaker, find_leaders
 from shardkv.backup.rows import BackupDamaged
 from shardkv.protocol.admin import BadAdmin, Nothing
-from shardkv.protocol.backup import POINT_DONE, RETAIN, RetainLogs
+from shardkv.protocol.backup import DONE, POINT_DONE, RETAIN, RetainLogs
 from shardkv.settings.backup_settings import BackupSettings
 
 POLL_SECONDS: Final = 1.0
@@ -34,6 +35,8 @@ RECORD_SECONDS: Final = 60.0
 SERIES_SECONDS: Final = 24 * 3600.0
 SERIES_LOG_BYTES: Final = 4 * 1024**3
 """A new series also begins when the log exceeds both this and the size of the snapshots."""
+FAILURES_MAX: Final = 3
+"""After this many failed snapshots, further attempts no longer extend the wait of `take_one`."""
 SILENT_SECONDS: Final = 5.0
 """How long a point may be overdue before the reason is reported."""
 
@@ -61,6 +64,7 @@ class Follower:
         self._reported = self._last_failure = ""
         self._next_point = self._next_segment = self._next_record = self._loop.time()
         self._next_series = math.inf
+        self._failure_count = 0
         self._unannounced: str | None = None  # the series whose first point is awaited
         self._may_prune = False  # whether that series is new, which allows pruning one
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -89,6 +93,33 @@ class Follower:
         while True:
             await self.step()
             await asyncio.sleep(self._pause())
+
+    async def take_one(self, wait_seconds: float) -> int:
+        """Make a single point instead, prune, and return the point's time.
+
+        Raises:
+            BackupFailed: For `wait_seconds`, there was no point and no snapshot in progress.
+        """
+        self._next_record = self._next_series = math.inf
+        writer, deadline = self.current, self._loop.time() + wait_seconds
+        try:
+            while True:
+                await self.step()
+                if writer.last_point is not None:
+                    break
+                if writer.is_downloading and self._failure_count < FAILURES_MAX:
+                    deadline = self._loop.time() + wait_seconds
+                if self._loop.time() >= deadline:
+                    raise BackupFailed(
+                        f"no backup within {wait_seconds:g} s: "
+                        f"{self._last_failure or self.problem}; retry later, or use a longer --wait"
+                    )
+                await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            await self._release_logs(writer.name)
+        await asyncio.gather(*self._tasks.values())
+        await self._record(DONE)
+        return writer.last_point
 
     def _pause(self) -> float:
         until_point = self._next_point - self._loop.time()
@@ -157,6 +188,7 @@ class Follower:
             writer.start_snapshots(survey, leaders)
             failures += writer.failures
             writer.failures.clear()
+        self._failure_count += len(failures)
         if failures and failures[0] != self._last_failure:
             self._last_failure = failures[0]
             self._env.report(f"warning: {failures[0]}")
@@ -173,13 +205,13 @@ class Follower:
             for finished in self._writers[:-1]:
                 self._writers.remove(finished)
                 await finished.close()
-                await self.release_logs(finished.name)
+                await self._release_logs(finished.name)
         elif self._reported:
             self._env.report(f"points resumed at {format_time(time)}")
         self.problem = self._reported = ""
         if now >= self._next_record:
             self._next_record = now + RECORD_SECONDS
-            self._in_background("record", self._record_point())
+            self._in_background("record", self._record(POINT_DONE))
         if self._unannounced is None:
             if self._may_prune and self._keep_seconds is not None:
                 self._in_background("prune", self._prune(self._keep_seconds))
@@ -257,7 +289,7 @@ class Follower:
     async def _retain_logs(self) -> None:
         await asyncio.gather(*[self._tell_nodes(one.retention_request) for one in self._writers])
 
-    async def release_logs(self, series: str) -> None:
+    async def _release_logs(self, series: str) -> None:
         """Tell the nodes that a series needs no more entries."""
         await cancel_and_wait(self._tasks.pop("retain", None))
         await self._tell_nodes(RetainLogs(series, ()))
@@ -267,14 +299,13 @@ class Follower:
             with suppress(RpcError, BadAdmin):  # One replica that retains the log is enough.
                 await self._env.cluster.call(address, RETAIN, Nothing, request)
 
-        await asyncio.gather(*map(tell, self.responding_nodes))
+        await asyncio.gather(*map(tell, self._responding_nodes()))
 
-    @property
-    def responding_nodes(self) -> list[str]:
+    def _responding_nodes(self) -> list[str]:
         survey = self._survey
         return [survey.addresses[node] for node, seen in survey.seen.items() if seen is not None]
 
-    async def _record_point(self) -> None:
+    async def _record(self, method: str) -> None:
         transport = self._env.cluster.transport
-        if why := await report_completion(transport, self.responding_nodes, POINT_DONE):
-            self._env.report(f"warning: the newest point was not recorded for monitoring: {why}")
+        if why := await report_completion(transport, self._responding_nodes(), method):
+            self._env.report(f"warning: the time was not recorded for monitoring: {why}")

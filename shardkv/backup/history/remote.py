@@ -1,0 +1,143 @@
+"""A history at an fsspec URL, such as `s3://bucket/path`.
+
+Only put, get, list and delete are used. There is no lock and no rename, which is safe because every
+process writes its own series, and a file counts only once a later segment has its hash. fsspec's
+own settings, such as environment variables, provide the credentials.
+"""
+
+import contextlib
+import io
+from collections.abc import Iterator
+from typing import IO, Any, Final
+
+from shardkv.backup.history.targets import NewFile
+from shardkv.limits import MIB
+from shardkv.settings.table import ConfigError
+
+PART_BYTES: Final = 32 * MIB
+"""The size of an upload's parts. S3 allows 10,000, which limits a group's snapshot to 312 GiB."""
+READ_BYTES: Final = 4 * MIB
+
+
+class RemoteTarget:
+    """A `Target` on an fsspec file system.
+
+    Raises:
+        ConfigError: The URL is invalid, or the package for its protocol is not installed.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            from fsspec.core import url_to_fs
+
+            # A cached listing would hide new files.
+            self._files, root = url_to_fs(url, use_listings_cache=False, skip_instance_cache=True)
+        except ImportError as error:
+            extra = "s3" if url.startswith("s3") else "fsspec"
+            raise ConfigError(
+                f"cannot use this URL: {error}; install the extra `shardkv[{extra}]`"
+            ) from error
+        except ValueError as error:
+            raise ConfigError(f"cannot use this URL: {error}") from error
+        self._root: str = root.rstrip("/")
+        # The asynchronous file systems are object stores. Their `mkdir` would create a mistyped
+        # bucket, and they need no directories.
+        self._has_directories = not self._files.async_impl
+
+    def _path(self, *parts: str) -> str:
+        return "/".join([self._root, *filter(None, parts)])
+
+    def names(self, series: str = "") -> list[str]:
+        with _as_os_error(path := self._path(series)):
+            found = [name.rstrip("/") for name in self._files.ls(path, detail=False)]
+        return [name.rpartition("/")[2] for name in found if name != path]
+
+    def open(self, series: str, name: str) -> IO[bytes]:
+        with _as_os_error(path := self._path(series, name)):
+            return io.BufferedReader(_Download(self._files.open(path, block_size=READ_BYTES), path))
+
+    def create(self, series: str, name: str) -> NewFile:
+        return _Upload(self._files, self._path(series, name))
+
+    def delete(self, series: str, name: str) -> None:
+        with _as_os_error(path := self._path(series, name)):
+            self._files.rm_file(path)
+
+    def create_series(self, series: str) -> None:
+        if self._has_directories:
+            with _as_os_error(path := self._path(series)):
+                self._files.makedirs(path, exist_ok=True)
+
+    def delete_series(self, series: str) -> None:
+        if self._has_directories:
+            with _as_os_error(path := self._path(series)):
+                self._files.rmdir(path)
+
+
+class _Download(io.RawIOBase):
+    def __init__(self, file: Any, path: str) -> None:
+        self._file, self._path = file, path
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        with _as_os_error(self._path):
+            data = self._file.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+class _Upload:
+    """A small file takes one request. A large one is uploaded in parts, and completed on commit."""
+
+    def __init__(self, files: Any, path: str) -> None:
+        self._files, self._path = files, path
+        self._buffer = bytearray()
+        self._stream: Any = None
+
+    def write(self, data: bytes) -> None:
+        with _as_os_error(self._path):
+            if self._stream is None:
+                self._buffer += data
+                if len(self._buffer) < PART_BYTES:
+                    return
+                self._stream = self._files.open(
+                    self._path, "wb", block_size=PART_BYTES, autocommit=False
+                )
+                data, self._buffer = bytes(self._buffer), bytearray()
+            self._stream.write(data)
+
+    def commit(self) -> None:
+        with _as_os_error(self._path):
+            if self._stream is None:
+                self._files.pipe_file(self._path, bytes(self._buffer))
+            else:
+                self._stream.close()
+                self._stream.commit()
+                self._stream = None
+
+    def discard(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            # If the server is unreachable, the parts stay until its lifecycle rule removes them.
+            with contextlib.suppress(OSError), _as_os_error(self._path):
+                try:
+                    stream.discard()
+                finally:
+                    stream.closed = True  # Otherwise its finalizer would upload the rest.
+
+
+@contextlib.contextmanager
+def _as_os_error(path: str) -> Iterator[None]:
+    """Report any failure as an `OSError` with the path. Each backend has exceptions of its own."""
+    try:
+        yield
+    except Exception as error:
+        kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+        reason = "not found" if str(error) == path else str(error) or type(error).__name__
+        raise kind(None, reason, path) from error
