@@ -32,6 +32,7 @@ from shardkv.protocol.backup import (
     LOG,
     NEXT,
     OPEN,
+    PAGE_BYTES,
     PAUSE_TRANSACTIONS,
     RELEASE,
     RETAIN,
@@ -52,8 +53,6 @@ from shardkv.protocol.backup import (
 
 STREAMS_MAX: Final = 128
 """The maximum number of snapshots that a node pins at once."""
-PAGE_BYTES: Final = 256 * 1024
-"""The size of the entries in a reply to `backup.log`, although it has at least one."""
 IDLE_SECONDS: Final = 60.0
 
 

@@ -265,7 +265,8 @@ class _NewCollection:
         try:
             await self._store.txn((), [Put(home, key, self._home_version), head])
         except VersionMismatch:
-            if self._if_version is None or not (await self._store.row_of(key)).version:
+            is_home_intact = (await self._store.row_of(home)).version == self._home_version
+            if self._if_version is None or not is_home_intact:
                 raise self._segments_deleted("garbage collection") from None
             return False  # The gateways collect the segments, as after an interrupted import.
         return True

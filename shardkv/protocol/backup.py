@@ -41,6 +41,8 @@ CHUNK_BYTES_MAX: Final = 128 * 1024
 
 Reading a chunk blocks the node's clients for about 1 ms.
 """
+PAGE_BYTES: Final = 256 * 1024
+"""Maximum total size of the entries in a page, although it may always have one entry."""
 HOLD_MS_MAX: Final = 400
 
 

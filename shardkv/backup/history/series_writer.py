@@ -46,7 +46,7 @@ from shardkv.backup.history.targets import Target, put
 from shardkv.backup.points import Leader, Point
 from shardkv.backup.rows import BackupDamaged, RowReader
 from shardkv.protocol import admin
-from shardkv.protocol.backup import LOG, ReadLog, RetainedLog, RetainLogs
+from shardkv.protocol.backup import LOG, PAGE_BYTES, ReadLog, RetainedLog, RetainLogs
 from shardkv.protocol.range_delete_codec import find_range_deletes
 from shardkv.settings.backup_settings import BackupSettings
 
@@ -213,12 +213,14 @@ class SeriesWriter:
         await asyncio.gather(*[self._fetch(survey, gid, log, until[gid]) for gid, log in logs])
 
     async def _fetch(self, survey: Survey, gid: GroupId, log: _Log, until: int) -> None:
-        """Fetch a group's entries up to `until`, or all that one replica has if that is 0."""
+        """Fetch a group's entries up to `until`, or until it has caught up if that is 0."""
         before, is_compacted = log.fetched, False
         for to, _ in survey.replicas(gid, log.uuid):
             try:
                 while self._page_bytes < SEGMENT_BYTES and not 0 < until <= log.fetched.index:
-                    if not await self._fetch_page(to, gid, log, until):
+                    size = await self._fetch_page(to, gid, log, until)
+                    # Under constant writes, no page is ever empty, so a poll ends at a short one.
+                    if not size or (not until and size < PAGE_BYTES // 2):
                         break
             except RpcError as error:  # Another replica may respond.
                 is_compacted |= isinstance(error, Refused) and error.code == "OUT_OF_RANGE"
@@ -228,12 +230,13 @@ class SeriesWriter:
         if is_compacted and log.fetched == before:
             self._start_over(gid, log, "its replicas no longer have the next log entry")
 
-    async def _fetch_page(self, to: Address, gid: GroupId, log: _Log, until: int) -> bool:
+    async def _fetch_page(self, to: Address, gid: GroupId, log: _Log, until: int) -> int:
+        """Fetch the next entries from a replica, and return their size."""
         request = admin.encode(ReadLog(gid, log.uuid, *log.fetched, until))
         page = await self._env.cluster.transport.call(to, LOG, request, timeout=CALL_SECONDS)
         entries = decode_page(page)
         if not entries or self._logs.get(gid) is not log:
-            return False
+            return 0
         log.fetched = entries[-1].id
         self._pages.append((gid, page))
         self._page_bytes += len(page)
@@ -243,7 +246,7 @@ class SeriesWriter:
                 key = (step.prefix, step.end)
                 if key in self._deletes or len(self._deletes) < DELETES_MAX:
                     self._deletes[key] = min(self._deletes.get(key, step.start), step.start)
-        return True
+        return len(page)
 
     def _start_over(self, gid: GroupId, log: _Log, reason: str) -> None:
         if self._logs.get(gid) is log:
