@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import RpcError, Unknown, Unreachable
@@ -26,6 +27,9 @@ from shardkv.util.backoff import RateLimit
 
 CALL_SECONDS: Final = 5.0
 CLOSE_SECONDS: Final = 1.0
+KEEPALIVE_SECONDS: Final = 20.0
+KEEPALIVES_MAX: Final = 30
+"""A target that takes longer than these for one write loses the snapshot."""
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
@@ -129,9 +133,20 @@ class ClusterAccess:
                 chunk = await self.transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
             except (Unreachable, Unknown):  # The node keeps its last chunk for a retry.
                 chunk = await self.transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
-            await self._rate.acquire(len(chunk))
-            yield chunk
+            keepalive = asyncio.ensure_future(self._keep_pinned(source.to, body))
+            try:
+                await self._rate.acquire(len(chunk))
+                yield chunk
+            finally:
+                keepalive.cancel()
             number += 1
+
+    async def _keep_pinned(self, to: Address, last_request: bytes) -> None:
+        """Repeat a request while the caller is busy, so that the node keeps the snapshot."""
+        for _ in range(KEEPALIVES_MAX):
+            await asyncio.sleep(KEEPALIVE_SECONDS)
+            with suppress(RpcError):  # The next request reports it.
+                await self.transport.call(to, NEXT, last_request, timeout=CALL_SECONDS)
 
     async def close_snapshots(self, sources: Iterable[SnapshotSource]) -> None:
         closes = []

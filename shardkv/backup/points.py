@@ -96,7 +96,7 @@ class PointMaker:
     def __init__(self, cluster: ClusterAccess) -> None:
         self._cluster = cluster
         self._hold_ms = HOLD_MS_MIN
-        self._budget_ms = 0  # the longest hold that all nodes of this attempt would grant
+        self._budget_ms = 0  # the lowest budget of the nodes in this attempt
 
     async def make(
         self, survey: Survey, while_held: Callable[[Point], Awaitable[None]] | None = None
@@ -113,7 +113,7 @@ class PointMaker:
         """
         leaders = find_leaders(survey)
         groups = {gid: leader for gid, leader in leaders.items() if gid != CONTROLLER}
-        self._budget_ms = HOLD_MS_MAX
+        self._budget_ms = 2 * HOLD_MS_MAX
         positions = await self._positions(groups, 0)
         _check_shards(survey, positions)
         if len(groups) > 1 or while_held is not None:
@@ -137,7 +137,8 @@ class PointMaker:
         """
         loop = asyncio.get_running_loop()
         began, ms = loop.time(), HOLD_MS_MAX if while_held else self._hold_ms
-        is_affordable = ms <= self._budget_ms
+        # A continuous backup leaves enough for one full backup.
+        is_affordable = ms + (0 if while_held else HOLD_MS_MAX) <= self._budget_ms
         try:
             if is_affordable:
                 positions = await self._positions(groups, ms)

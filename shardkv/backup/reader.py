@@ -67,7 +67,7 @@ class _Shard(NamedTuple):
 
 
 class BackupReader:
-    """The `ExportSource` of a backup. Creating it verifies the hashes of the files that it reads.
+    """The `FileSource` of a backup. Creating it verifies the hashes of the files that it reads.
 
     A key's TTL is the time that remained when the backup was taken.
 
@@ -138,7 +138,7 @@ class BackupReader:
             verdict = verdict_on(key, value, (await self.get_ttl(key)).left_ms is not None)
         if verdict is not Verdict.UNDECIDED:
             return verdict is Verdict.INTERNAL
-        # The row is named like a home, and is one if a head or a segment proves it.
+        # The key has the form of a home. Only a head or a segment proves that it is one.
         if value and is_head_of(self._shard(value).get(value).value, key):
             return True
         below = islice(self._scan(key + b"/"), SEGMENTS_PROBED)

@@ -32,7 +32,6 @@ from shardkv.protocol.backup import (
     LOG,
     NEXT,
     OPEN,
-    PAGE_BYTES,
     PAUSE_TRANSACTIONS,
     RELEASE,
     RETAIN,
@@ -53,6 +52,8 @@ from shardkv.protocol.backup import (
 
 STREAMS_MAX: Final = 128
 """The maximum number of snapshots that a node pins at once."""
+PAGE_BYTES: Final = 256 * 1024
+"""Maximum size of the entries in a reply to `backup.log`, unless it has only one."""
 IDLE_SECONDS: Final = 60.0
 
 
@@ -215,8 +216,8 @@ class BackupService:
             raise Refused("OUT_OF_RANGE", f"entry {after} has a different term")
         end = min(replica.applied, request.until or replica.applied)
         entries = log.slice(Index(after + 1), Index(end + 1), PAGE_BYTES) if after < end else ()
-        page: bytes = msgpack.packb(entries)
-        return page
+        reply: bytes = msgpack.packb((replica.applied, msgpack.packb(entries)))
+        return reply
 
     async def _handle_retain(self, request: RetainLogs) -> Nothing:
         uuids = {record.gid: record.uuid for record in self._host.records()}

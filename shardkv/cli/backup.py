@@ -36,9 +36,9 @@ from shardkv.cli.request import (
     print_json,
     run,
 )
+from shardkv.limits import MIB
 from shardkv.util.backoff import RateLimit
 
-MIB: Final = 1024 * 1024
 RATE_DEFAULT: Final = 24
 """Default read rate in MiB/s. At this rate, 1 GB takes 43 seconds."""
 NICENESS: Final = 5

@@ -50,7 +50,7 @@ from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.stores import ExportSource
+    from shardkv.client.import_export import FileSource
 
 
 NAME: Final = "keys.jsonl"
@@ -340,20 +340,20 @@ def _print_summary(request: Request, summary: _Summary) -> None:
         sys.stdout.write(f"skipped {files} stored files; export without --format to include them\n")
 
 
-_Source = contextlib.AbstractAsyncContextManager[tuple["ExportSource", dict[str, Any]]]
+_Source = contextlib.AbstractAsyncContextManager[tuple["FileSource", dict[str, Any]]]
 """Opens what to export, and yields it with the read options that it takes."""
 
 
 @contextlib.asynccontextmanager
 async def _open_cluster(
     request: Request, options: ReadOptions
-) -> AsyncIterator[tuple["ExportSource", dict[str, Any]]]:
+) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
     async with request.store() as store:
         yield store, dict(options)
 
 
 @contextlib.asynccontextmanager
-async def _open_backup(directory: Path) -> AsyncIterator[tuple["ExportSource", dict[str, Any]]]:
+async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
     from shardkv.backup.reader import BackupReader
     from shardkv.backup.retention import check_single_backup
 
@@ -390,7 +390,7 @@ async def _export(
 
 
 async def write_rows(
-    store: "ExportSource",
+    store: "FileSource",
     rows: AsyncIterator[Listed],
     writer: ExportWriter,
     *,
@@ -440,13 +440,13 @@ async def write_rows(
     return ExportResult(writer.rows, writer.bytes, selection.skipped_ttl, 0), selection.omitted()
 
 
-async def _read_row(store: "ExportSource", key: bytes) -> AsyncIterator[Listed]:
+async def _read_row(store: "FileSource", key: bytes) -> AsyncIterator[Listed]:
     value, version = await store.row_of(key)
     if value is not None:
         yield Listed(key, version, value)
 
 
-async def _add_file(store: "ExportSource", key: bytes, writer: "ExportWriter") -> None:
+async def _add_file(store: "FileSource", key: bytes, writer: "ExportWriter") -> None:
     """Export a stored file, one part at a time. Raise `NotAFile` if the key holds a value."""
     try:
         source = await store.files.open(key)

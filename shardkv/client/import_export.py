@@ -72,6 +72,13 @@ class BulkStore(KeyStore, Protocol):
     def files(self) -> Files: ...
 
 
+class FileSource(ExportSource, Protocol):
+    """An `ExportSource` that also has stored files."""
+
+    @property
+    def files(self) -> Files: ...
+
+
 class RowToExport(NamedTuple):
     listed: Listed
     ttl: float | None

@@ -27,7 +27,6 @@ from shardkv.transactions import Checked, Done, Written
 from shardkv.types import Keep, Living, Row, Version
 
 if TYPE_CHECKING:
-    from shardkv.client.recipes.files import Files
     from shardkv.client.watches import Changes, Watch
     from shardkv.protocol.kv import TtlResult
     from shardkv.protocol.locks import QueueStatus
@@ -55,10 +54,8 @@ class RowClassifier(Protocol):
 
 
 class ExportSource(RowClassifier, Protocol):
-    """The reads of an export, which a backup also provides (`shardkv/backup/reader.py`)."""
+    """What an export reads keys with. `shardkv/backup/reader.py` implements it too."""
 
-    @property
-    def files(self) -> "Files": ...
     async def row_of(self, key: bytes) -> Row: ...
     async def get_row(self, key: bytes) -> Row: ...
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]: ...

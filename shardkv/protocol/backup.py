@@ -10,8 +10,9 @@
 - `NextChunk` -> the bytes of a chunk, in the format that a follower receives
   (`raft/disk/state_snapshots.py`).
 - `CloseSnapshot` -> `SnapshotClosed`. The node releases the snapshot.
-- `ReadLog` -> a *page*: a msgpack array of `[index, term, kind, data]`, which is empty if the
-  replica has applied no further entry. `OUT_OF_RANGE` means that it is gone. Added in 0.6.0.
+- `ReadLog` -> a msgpack array of the replica's applied index and a *page*, which is an encoded
+  array of `[index, term, kind, data]`. `OUT_OF_RANGE` means that the entries are gone. Added in
+  0.6.0.
 - `RetainLogs` -> `Nothing`. The node delays compaction, within its own limits. Added in 0.6.0.
 - `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
 - `Nothing` -> `Nothing` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
@@ -41,8 +42,6 @@ CHUNK_BYTES_MAX: Final = 128 * 1024
 
 Reading a chunk blocks the node's clients for about 1 ms.
 """
-PAGE_BYTES: Final = 256 * 1024
-"""Maximum total size of the entries in a page, although it may always have one entry."""
 HOLD_MS_MAX: Final = 400
 
 
@@ -69,7 +68,7 @@ class Position(NamedTuple):
 
 class Positions(NamedTuple):
     groups: tuple[Position, ...]  # in the order of the request
-    budget_ms: int  # the longest hold that the node would grant now
+    budget_ms: int  # the time for which the node would still hold writes
 
 
 class ReleaseGroups(NamedTuple):

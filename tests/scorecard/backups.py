@@ -150,7 +150,7 @@ _ROWS = (
     (
         "L28", "a node holds writes for a point that another node cannot afford",
         EXACT + "no_node_holds_while_another_has_no_budget",
-        Edit("shardkv.backup.points", "ms <= self._budget_ms", "True"),
+        Edit("shardkv.backup.points", "<= self._budget_ms", ">= 0"),
     ),
     (
         "L29", "a restarted backup deletes any file that ends in .partial",

@@ -9,21 +9,35 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from labrpc.errors import Refused
 from labrpc.sim.loop import run
 from raft.host import log_retention
 from raft.host.host import CompactionConfig
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import last_backup_time, last_point_time
+from shardkv.backup import cluster as backup_cluster
+from shardkv.backup import holds, service
 from shardkv.backup.completion import serve_completions
+from shardkv.backup.create import BackupFailed
 from shardkv.backup.history import catalog, follower, series_writer
 from shardkv.backup.history.segments import RangeDelete
-from shardkv.protocol.backup import HOLD, NEXT, OPEN
+from shardkv.protocol.backup import (
+    HOLD,
+    HOLD_MS_MAX,
+    LOG,
+    NEXT,
+    OPEN,
+    RELEASE,
+    HoldGroups,
+    NamedGroup,
+    Positions,
+)
 from tests.support.backup_runs import Scene, quiet_cluster, turmoil
 from tests.support.following import History
 from tests.support.seeds import some
@@ -292,11 +306,99 @@ async def test_a_damaged_series_is_not_continued(scene, history, patch):
     next(history.directory.glob("*/group-1-*")).write_bytes(b"")
 
     async with history.following(scene.access()):
-        await history.next_point()
+        await asyncio.sleep(5)
 
-    assert history.series[0] == old
+    assert history.series[1].points[-1].time > history.series[0].points[-1].time
     assert any("beginning a new series" in line and "group-1-" in line for line in history.lines)
     shutil.rmtree(history.directory / old.name)
+
+
+@with_history
+async def test_a_series_whose_first_segment_disappears_is_replaced(scene, history, patch):
+    patch.setattr(follower, "RECORD_SECONDS", 1.0)
+    async with history.following(scene.access()) as running:
+        await history.next_point()
+        old = running.current.name
+        history.target.delete(old, "00000001-noted.segment")
+        await asyncio.sleep(5)
+        assert running.current.name != old
+    shutil.rmtree(history.directory / old)
+
+
+@pytest.mark.parametrize("obstacle", ["large entries", "lagging follower"])
+@pytest.mark.slow
+def test_a_poll_catches_up_without_a_point(obstacle: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(series_writer, "SEGMENT_BYTES", 500_000)
+
+    async def main() -> None:
+        async with quiet_cluster("poll", joined=1) as scene:
+            history, access = History(tmp_path, scene.cluster), scene.access()
+            async with history.following(access) as running:
+                await history.next_point()
+                writer, (first, _) = running.current, (await access.survey()).replicas(1, b"")[0]
+            if obstacle == "lagging follower":
+                scene.cluster.network.isolate(first, [*scene.cluster.nodes])
+            for number in range(4):
+                await scene.kv.put(b"small", b"%d" % number)
+                await scene.kv.put(b"large", bytes(300_000))
+            await asyncio.sleep(0.2)
+
+            await writer.poll(await access.survey())
+
+            assert writer._logs[1].fetched.index == scene.cluster.watchers[1].max_applied
+
+    run(main(), seed="poll")
+
+
+@with_history
+async def test_a_snapshot_survives_a_slow_upload(scene, history, patch):
+    patch.setattr(service, "IDLE_SECONDS", 2.0)
+    patch.setattr(service, "CHUNK_BYTES_MAX", 300)
+    patch.setattr(backup_cluster, "KEEPALIVE_SECONDS", 1.0)
+    access = scene.access()
+    source = await access.open_snapshot(await access.survey(), 1, b"")
+
+    async with aclosing(access.chunks(source)) as chunks:
+        first = await anext(chunks)
+        await asyncio.sleep(5)
+        assert await anext(chunks) != first
+
+
+@with_history
+async def test_a_single_backup_gives_up_if_the_log_outruns_its_snapshots(scene, history, patch):
+    patch.setattr(service, "CHUNK_BYTES_MAX", 100)
+    call = scene.transport.call
+
+    async def hindered(to, method, body, *, timeout):
+        if method == LOG:
+            raise Refused("OUT_OF_RANGE", "compacted")
+        await asyncio.sleep(0.5 * (method == NEXT))
+        return await call(to, method, body, timeout=timeout)
+
+    scene.transport.call = hindered
+    async with aclosing(history.follower(scene.access())) as once:
+        await once.start(resume=False)
+        with pytest.raises(BackupFailed, match="log after it was compacted"):
+            await asyncio.wait_for(once.take_one(3), 20)
+
+    assert snapshots_of(history, 1) == 0
+
+
+@with_history
+async def test_a_continuous_backup_leaves_budget_for_a_full_one(scene, history, patch):
+    patch.setattr(holds, "BURST_SECONDS", 0.6)
+    call = scene.transport.call
+
+    async def slow_release(to, method, body, *, timeout):
+        await asyncio.sleep(0.04 * (method == RELEASE))
+        return await call(to, method, body, timeout=timeout)
+
+    scene.transport.call = slow_release
+    async with history.following(scene.access()):
+        await asyncio.sleep(15)
+        to, request = scene.cluster.leader(1).address, HoldGroups((NamedGroup(1, b""),), 0)
+
+        assert (await scene.access().call(to, HOLD, Positions, request)).budget_ms >= HOLD_MS_MAX
 
 
 @with_history

@@ -6,7 +6,7 @@ nodes need nothing from it in order to recover (`holds.py`, `raft/host/log_reten
 
 import asyncio
 import math
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -19,8 +19,10 @@ from shardkv.backup.cluster import Survey, TryAgain
 from shardkv.backup.completion import report_completion
 from shardkv.backup.create import BackupFailed
 from shardkv.backup.history import catalog, pruning, segments
-from shardkv.backup.history.segments import Segment
+from shardkv.backup.history.catalog import Series
+from shardkv.backup.history.segments import Segment, SegmentName
 from shardkv.backup.history.series_writer import Environment, SeriesWriter
+from shardkv.backup.history.targets import Target
 from shardkv.backup.history.times import format_compact, format_time
 from shardkv.backup.points import Leader, PointMaker, find_leaders
 from shardkv.backup.rows import BackupDamaged
@@ -65,6 +67,7 @@ class Follower:
         self._next_point = self._next_segment = self._next_record = self._loop.time()
         self._next_series = math.inf
         self._failure_count = 0
+        self._has_pruning_failed = False
         self._unannounced: str | None = None  # the series whose first point is awaited
         self._may_prune = False  # whether that series is new, which allows pruning one
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -82,10 +85,12 @@ class Follower:
         Raises:
             OSError, ShardCtrlerError: The target or the cluster is unusable.
         """
-        last = await self._env.offload(self._find_last_segment) if resume else None
+        found = await self._env.offload(self._series_to_continue) if resume else None
         self._survey = await self._env.cluster.survey()
-        await self._open_series(last)
-        if last is not None:
+        await self._open_series(None if found is None else found[1])
+        if found is not None:
+            # This may take longer than the nodes retain their logs, so nothing waits for it.
+            self._in_background("check", self._check(partial(pruning.check_files, series=found[0])))
             await asyncio.sleep(1)  # The next point must not have the same time as the last one.
 
     async def run(self) -> None:
@@ -118,7 +123,8 @@ class Follower:
         finally:
             await self._release_logs(writer.name)
         await asyncio.gather(*self._tasks.values())
-        await self._record(DONE)
+        if not self._has_pruning_failed:  # As with `--keep`, the backup alerts then report it.
+            await self._record(DONE)
         return writer.last_point
 
     def _pause(self) -> float:
@@ -217,7 +223,7 @@ class Follower:
                 self._in_background("prune", self._prune(self._keep_seconds))
             self._may_prune = False
             is_long = newest.log_bytes > max(SERIES_LOG_BYTES, newest.snapshot_bytes)
-            if is_long or now >= self._next_series:
+            if is_long or newest.is_damaged or now >= self._next_series:
                 await self._open_series(None)
 
     def _on_problem(self, reason: str) -> None:
@@ -228,8 +234,8 @@ class Follower:
 
     # Series
 
-    def _find_last_segment(self) -> Segment | None:
-        """Return the end of the series to continue, after verifying all of its files."""
+    def _series_to_continue(self) -> tuple[Series, Segment] | None:
+        """Return the series to continue, with its last segment."""
         target, now = self._env.target, self._env.wall_clock()
         own = [
             series
@@ -244,14 +250,15 @@ class Follower:
             return None
         newest = max(usable, key=lambda series: (bool(series.points), series.name))
         try:
-            return pruning.check_files(target, newest)
+            return newest, segments.read(target, newest.name, newest.segments[-1])
         except BackupDamaged as error:
             self._env.report(f"warning: beginning a new series, because {error}")
             return None
 
     async def _open_series(self, last: Segment | None) -> None:
         env, now = self._env, self._env.wall_clock()
-        self._settings = await env.settings()
+        settings = await env.settings()
+        self._settings = self._settings if settings is None else settings
         if last is None:
             name = f"{format_compact(now)}-{env.rng.randbytes(4).hex()}"
             await env.offload(partial(env.target.create_series, name))
@@ -259,10 +266,21 @@ class Follower:
             name = last.header.path.partition("/")[0]
         writer = SeriesWriter(env, name, len(self._survey.view.config.shards), self._every, last)
         self._writers.append(writer)
-        age = now - catalog.Series(name, [], []).started
+        age = now - Series(name, [], []).started
         self._next_series = self._loop.time() + SERIES_SECONDS - age
         self._unannounced, self._may_prune = name, last is None
         await writer.write_segment()
+
+    async def _check(self, read: Callable[[Target], object]) -> None:
+        """Read files of the current series, and replace the series if they are damaged."""
+        writer = self.current
+        try:
+            await self._env.offload(partial(read, self._env.target))
+        except BackupDamaged as error:
+            self._env.report(f"warning: beginning a new series, because {error}")
+            writer.is_damaged = True
+        except OSError as error:
+            self._env.report(f"warning: cannot check series {writer.name}: {error}")
 
     async def _prune(self, keep_seconds: float) -> None:
         env = self._env
@@ -273,6 +291,7 @@ class Follower:
                 env.report(line)
         except OSError as error:
             env.report(f"warning: failed to prune old series: {error}")
+            self._has_pruning_failed = True
 
     # Requests that nothing waits for
 
@@ -306,6 +325,11 @@ class Follower:
         return [survey.addresses[node] for node, seen in survey.seen.items() if seen is not None]
 
     async def _record(self, method: str) -> None:
+        # An object store accepts new files even if someone has deleted the series.
+        writer, first = self.current, SegmentName(1, None, True)
+        await self._check(partial(segments.read, series=writer.name, name=first))
+        if writer.is_damaged:
+            return
         transport = self._env.cluster.transport
         if why := await report_completion(transport, self._responding_nodes(), method):
             self._env.report(f"warning: the time was not recorded for monitoring: {why}")

@@ -19,19 +19,17 @@ from collections.abc import Sequence
 
 from shardkv.backup.history import catalog, segments
 from shardkv.backup.history.catalog import Point, Series
-from shardkv.backup.history.segments import SNAPSHOT_NAME, Segment
+from shardkv.backup.history.segments import SNAPSHOT_NAME
 from shardkv.backup.history.targets import Target
 from shardkv.backup.rows import BackupDamaged
 
 
-def check_files(target: Target, series: Series) -> Segment | None:
-    """Check the hashes of a whole series, and return its last segment. Raises BackupDamaged."""
-    last = None
-    for last in segments.read_chain(target, series.name, series.segments):
-        for snapshot in last.header.snapshots:
+def check_files(target: Target, series: Series) -> None:
+    """Raise `BackupDamaged` unless all files of a series match their hashes."""
+    for segment in segments.read_chain(target, series.name, series.segments):
+        for snapshot in segment.header.snapshots:
             for _ in segments.read_snapshot(target, series.name, snapshot):
                 pass
-    return last
 
 
 def prune(target: Target, cluster: str, current: str, cutoff: float) -> list[str]:

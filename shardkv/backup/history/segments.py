@@ -11,7 +11,7 @@ header has more than routine fields. A listing and a few headers thus describe a
 
     shardkv-segment 1 <SHA-256 of the next line>
     {"path": ..., "previous": ..., ...}
-    <msgpack: [[gid, page], ...], where a page is the reply to `backup.log`>
+    <msgpack: [[gid, page], ...], where a page is from a reply to `backup.log`>
 
 The header has the hashes of the body, of the previous header and of new snapshots, and the
 segment's own path. Reading a series from its start therefore detects any missing, altered, renamed

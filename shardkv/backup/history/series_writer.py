@@ -12,7 +12,7 @@ was recovered under a new UUID, starts over with a new snapshot. The others cont
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
@@ -46,12 +46,14 @@ from shardkv.backup.history.targets import Target, put
 from shardkv.backup.points import Leader, Point
 from shardkv.backup.rows import BackupDamaged, RowReader
 from shardkv.protocol import admin
-from shardkv.protocol.backup import LOG, PAGE_BYTES, ReadLog, RetainedLog, RetainLogs
+from shardkv.protocol.backup import LOG, ReadLog, RetainedLog, RetainLogs
 from shardkv.protocol.range_delete_codec import find_range_deletes
 from shardkv.settings.backup_settings import BackupSettings
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 """A segment is written once its pages reach this size, even without a point."""
+POLL_SEGMENTS_MAX: Final = 16
+FETCHES_MAX: Final = 8
 DOWNLOADS_MAX: Final = 4
 BACKOFF_SECONDS_MAX: Final = 600.0
 """The pause after a failed snapshot doubles up to this, since each attempt starts from scratch."""
@@ -99,6 +101,7 @@ class SeriesWriter:
     Attributes:
         last_point: The time of the last point that this object made durable, if any.
         failures: The reasons for which snapshots have failed since the caller cleared the list.
+        is_damaged: Whether the caller has found that the series' files are damaged.
     """
 
     def __init__(
@@ -107,6 +110,7 @@ class SeriesWriter:
         self.name = name
         self.last_point: int | None = None
         self.failures: list[str] = []
+        self.is_damaged = False
         self.log_bytes = last.header.log_bytes if last else 0
         self.snapshot_bytes = last.header.snapshot_bytes if last else 0
         self._env, self._nshards, self._every = env, nshards, every
@@ -118,6 +122,7 @@ class SeriesWriter:
         self._downloads: dict[GroupId, asyncio.Task[None]] = {}
         self._backoff: dict[GroupId, tuple[float, float]] = {}  # the last pause, and its end
         self._download_slots = asyncio.Semaphore(DOWNLOADS_MAX)
+        self._fetch_slots = asyncio.Semaphore(FETCHES_MAX)
         self._unwritten: tuple[SegmentName, bytes, list[tuple[_Log, int]]] | None = None
         self._is_first = True  # whether the next segment is this process's first
         # The contents of the next segment:
@@ -164,7 +169,7 @@ class SeriesWriter:
                 log = self._logs[gid] = _Log(uuid, source.last, source.last.index, False)
                 self._starts.append(Start(Position(gid, uuid.hex(), *source.last), name))
                 self._pages = [page for page in self._pages if page[0] != gid]
-                snapshot = await self._copy_snapshot(source, name)
+                snapshot = await self._copy_snapshot(source, name, log)
             self._snapshots.append(snapshot)
             self.snapshot_bytes += snapshot.bytes
             log.has_snapshot = True
@@ -178,7 +183,7 @@ class SeriesWriter:
         finally:
             await cluster.close_snapshots(sources)
 
-    async def _copy_snapshot(self, source: SnapshotSource, name: str) -> Snapshot:
+    async def _copy_snapshot(self, source: SnapshotSource, name: str, log: _Log) -> Snapshot:
         offload, reader = self._env.offload, RowReader(source.gid, source.last)
         file = await offload(partial(self._env.target.create, self.name, name))
         digest, size, data = hashlib.sha256(), 0, files.HEADER
@@ -186,6 +191,8 @@ class SeriesWriter:
             async with aclosing(self._env.cluster.chunks(source)) as chunks:
                 while not reader.complete:
                     reader.add(chunk := await anext(chunks))
+                    if self._logs.get(source.gid) is not log:
+                        raise TryAgain("the log after it was compacted")
                     data += files.LENGTH.pack(len(chunk)) + chunk
                     await offload(partial(file.write, data))
                     digest.update(data)
@@ -198,55 +205,72 @@ class SeriesWriter:
     # Logs
 
     async def poll(self, survey: Survey) -> None:
-        """Fetch new entries of all groups, up to about one segment's worth.
+        """Fetch the new entries of all groups, and write the segments that fill up.
 
         Raises:
             OSError: A segment could not be written. The next call tries again.
         """
         await self._write_pending()
-        await self._fetch_all(survey, dict.fromkeys(self._logs, 0))
-        if self._page_bytes >= SEGMENT_BYTES:
+        for _ in range(POLL_SEGMENTS_MAX):
+            await self._fetch_all(survey, dict.fromkeys(self._logs, 0))
+            if self._page_bytes < SEGMENT_BYTES:
+                return
             await self.write_segment()
 
     async def _fetch_all(self, survey: Survey, until: Mapping[GroupId, int]) -> None:
+        async def fetch(gid: GroupId, log: _Log) -> None:
+            async with self._fetch_slots:
+                await self._fetch(survey, gid, log, until[gid])
+
         logs = [(gid, log) for gid, log in self._logs.items() if gid in until]
-        await asyncio.gather(*[self._fetch(survey, gid, log, until[gid]) for gid, log in logs])
+        self._env.rng.shuffle(logs)  # If the segment fills up, no group is always the last.
+        await asyncio.gather(*[fetch(gid, log) for gid, log in logs])
 
     async def _fetch(self, survey: Survey, gid: GroupId, log: _Log, until: int) -> None:
-        """Fetch a group's entries up to `until`, or until it has caught up if that is 0."""
-        before, is_compacted = log.fetched, False
-        for to, _ in survey.replicas(gid, log.uuid):
+        """Fetch a group's entries up to `until`, or until the segment is full.
+
+        If `until` is 0, the goal is what the first replica to respond has applied. It is at least
+        what any replica had applied in the survey, in case that one lags.
+        """
+        replicas = survey.replicas(gid, log.uuid)
+        goal = until or max((status.applied for _, status in replicas), default=0)
+        before, has_goal, is_compacted = log.fetched, bool(until), False
+        for to, _ in replicas:
             try:
-                while self._page_bytes < SEGMENT_BYTES and not 0 < until <= log.fetched.index:
-                    size = await self._fetch_page(to, gid, log, until)
-                    # Under constant writes, no page is ever empty, so a poll ends at a short one.
-                    if not size or (not until and size < PAGE_BYTES // 2):
+                while self._page_bytes < SEGMENT_BYTES and self._logs.get(gid) is log:
+                    if has_goal and log.fetched.index >= goal:
+                        return
+                    applied = await self._fetch_page(to, gid, log, until)
+                    goal, has_goal = goal if has_goal else max(goal, applied), True
+                    if applied <= log.fetched.index < goal:
                         break
+                else:
+                    return
             except RpcError as error:  # Another replica may respond.
                 is_compacted |= isinstance(error, Refused) and error.code == "OUT_OF_RANGE"
-            else:
-                if until <= log.fetched.index or self._page_bytes >= SEGMENT_BYTES:
-                    return
         if is_compacted and log.fetched == before:
             self._start_over(gid, log, "its replicas no longer have the next log entry")
 
     async def _fetch_page(self, to: Address, gid: GroupId, log: _Log, until: int) -> int:
-        """Fetch the next entries from a replica, and return their size."""
+        """Fetch the next entries from a replica, and return its applied index."""
         request = admin.encode(ReadLog(gid, log.uuid, *log.fetched, until))
-        page = await self._env.cluster.transport.call(to, LOG, request, timeout=CALL_SECONDS)
+        reply = await self._env.cluster.transport.call(to, LOG, request, timeout=CALL_SECONDS)
+        applied, page = msgpack.unpackb(reply)
         entries = decode_page(page)
-        if not entries or self._logs.get(gid) is not log:
-            return 0
-        log.fetched = entries[-1].id
-        self._pages.append((gid, page))
-        self._page_bytes += len(page)
-        for entry in entries if gid != CONTROLLER else ():
+        if entries and self._logs.get(gid) is log:
+            log.fetched = entries[-1].id
+            self._pages.append((gid, page))
+            self._page_bytes += len(page)
+            self._note_deletes(entries if gid != CONTROLLER else ())
+        return int(applied)
+
+    def _note_deletes(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
             commands = decode_entry(entry) if entry.kind == EntryKind.COMMAND else ()
             for step in find_range_deletes(commands):
                 key = (step.prefix, step.end)
                 if key in self._deletes or len(self._deletes) < DELETES_MAX:
                     self._deletes[key] = min(self._deletes.get(key, step.start), step.start)
-        return len(page)
 
     def _start_over(self, gid: GroupId, log: _Log, reason: str) -> None:
         if self._logs.get(gid) is log:
@@ -342,5 +366,5 @@ class SeriesWriter:
 
 
 def decode_page(page: bytes) -> list[Entry]:
-    """Decode a reply to `backup.log`. The kinds of the entries are plain integers."""
+    """Decode a page of log entries. Their kinds are plain integers."""
     return [Entry(*fields) for fields in msgpack.unpackb(page, use_list=False)]

@@ -90,8 +90,8 @@ class LocalTarget:
             os.close(lock)
 
     def names(self, series: str = "") -> list[str]:
-        with os.scandir(self._directory / series) as entries:
-            return [entry.name for entry in entries if not entry.is_symlink()]
+        paths = (self._directory / series).iterdir()
+        return [path.name for path in paths if series or not file_checks.is_symlink(path)]
 
     def open(self, series: str, name: str) -> IO[bytes]:
         return files.open_regular_file(self._directory / series / name)
