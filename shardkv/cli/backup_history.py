@@ -187,8 +187,8 @@ def extract(place: str, directory: Path, at: str | None) -> Manifest:
     """Run `backup extract`, and return the new backup's manifest."""
     target, history = _open_history(place)
     point = _select(target, history, at)
-    report(f"extracting point {format_time(point.time)} ({point.id})")
     writer = files.BackupWriter(directory.absolute())
+    report(f"extracting point {format_time(point.time)} ({point.id})")
 
     async def work() -> Manifest:
         async with _scratch_database(writer.directory.parent) as disk:

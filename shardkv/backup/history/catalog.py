@@ -14,7 +14,7 @@ from shardkv.errors import ShardKVError
 EVERY_SECONDS_MAX: Final = 300.0
 """The longest interval between points. Two points that are this close to a time compete for it."""
 GAP_SECONDS: Final = 20.0
-"""A point that is overdue by more than this leaves a gap."""
+"""A point that is overdue by more than this, or by 5 s more than the interval, leaves a gap."""
 
 
 class NoSuchPoint(ShardKVError):
@@ -101,7 +101,7 @@ def summarize(target: Target, series: Series) -> Summary:
                     summary.deletes.append((delete, points[-1]))
                 since_point.add((delete.prefix, delete.end))
             if name.time is not None:
-                if points and name.time - points[-1] > every + GAP_SECONDS:
+                if points and name.time - points[-1] > every + min(5 + every, GAP_SECONDS):
                     summary.gaps.append((points[-1], name.time))
                 points.append(name.time)
                 continuing, since_point = since_point, set()
