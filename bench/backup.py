@@ -90,8 +90,9 @@ class Measurement:
                     time.sleep(0.25)
         return {"point_age_max_seconds": max(ages)}
 
-    def replay(self) -> dict[str, float]:
+    def replay(self, follower: int) -> dict[str, float]:
         """Verify the history, in a process whose CPU time includes its startup."""
+        self.wait_for_point()
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         command = [*PROGRAM, "backup", "verify", str(self.history), "--json"]
         peak = 0.0
@@ -105,7 +106,12 @@ class Measurement:
             )
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-        return {"commands": commands, "replay_per_cpu_second": commands / cpu, "replay_mb": peak}
+        return {
+            "commands": commands,
+            "replay_per_cpu_second": commands / cpu,
+            "replay_mb": peak,
+            "follow_mb": memory_megabytes(follower, "VmHWM"),
+        }
 
 
 def main() -> None:
@@ -129,15 +135,15 @@ def main() -> None:
                 try:
                     measurement.wait_for_point()
                     figures = measurement.cost(follower.pid, idle)
-                    figures["follow_mb_before"] = memory_megabytes(follower.pid)
+                    replays = [measurement.replay(follower.pid)]
                     figures |= measurement.oldest_point_while_rebalancing()
-                    figures["follow_mb"] = memory_megabytes(follower.pid)
+                    run(measurement.load_command(2 * options.seconds))
+                    replays.append(measurement.replay(follower.pid))
                 finally:
                     follower.kill()
-        figures |= measurement.replay()
-    for name, figure in figures.items():
+    for name, figure in [item for found in (figures, *replays) for item in found.items()]:
         print(f"{name:24}{figure:12.3f}")
-    save("backup", options, **figures)
+    save("backup", options, **figures, replays=replays)
 
 
 if __name__ == "__main__":

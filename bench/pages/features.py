@@ -211,16 +211,14 @@ def backup(found: Found) -> Section:
         "logs, plus their additional idle CPU time, divided by their CPU time for that period's "
         "writes. The backup process has its own cost, so run it on another machine.\n"
     )
-    follow_mb = f"{found['follow_mb_before']:.0f} MB, later {found['follow_mb']:.0f} MB"
+    yield (
+        f"That cost was {found['cpu_share']:.1%}. While a group left under load, the newest point "
+        f"was at most {found['point_age_max_seconds']:.0f} s old. The same history was replayed "
+        "at two lengths:\n"
+    )
+    figures = ("commands", "replay_per_cpu_second", "replay_mb", "follow_mb")
     yield table(
-        ("Measure", "Result"),
-        [
-            ("Additional CPU time on the nodes", f"{found['cpu_share']:.1%}"),
-            ("Greatest age of the newest point while a group leaves",
-             f"{found['point_age_max_seconds']:.1f} s"),
-            ("Memory of `--follow`", follow_mb),
-            (f"Replay of {found['commands']:,.0f} commands, per CPU second",
-             f"{found['replay_per_cpu_second']:,.0f}"),
-            ("Memory of the replay", f"{found['replay_mb']:.0f} MB"),
-        ],
-    )  # fmt: skip
+        ("Commands", "Replayed per CPU second", "Peak MB of the replay", "Peak MB of `--follow`"),
+        [[f"{replay[name]:,.0f}" for name in figures] for replay in found["replays"]],
+        left=0,
+    )

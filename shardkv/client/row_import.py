@@ -129,9 +129,7 @@ class RowImporter:
             if not collections:
                 self.skipped_rows += 1
                 return False
-            if (
-                segment is not None
-            ):  # Otherwise it is the home, and each collection creates its own.
+            if segment is not None:  # Each collection creates a home of its own.
                 for collection in collections.values():
                     if not await collection.add_segment(segment[1], value):
                         self._omit(Omission.EXISTING)
