@@ -118,29 +118,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=15.0, help="length of a period of load")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="backup-bench-") as directory:
-        with cluster("--groups", "3") as running:
-            measurement = Measurement(running, Path(directory), options.seconds)
-            run(measurement.load_command(3))
-            time.sleep(5)
-            idle = measurement.idle_cpu()
-            command = [
-                *PROGRAM,
-                "backup",
-                str(measurement.history),
-                "--follow",
-                *measurement.address,
-            ]
-            with subprocess.Popen(command) as follower:
-                try:
-                    measurement.wait_for_point()
-                    figures = measurement.cost(follower.pid, idle)
-                    replays = [measurement.replay(follower.pid)]
-                    figures |= measurement.oldest_point_while_rebalancing()
-                    run(measurement.load_command(2 * options.seconds))
-                    replays.append(measurement.replay(follower.pid))
-                finally:
-                    follower.kill()
+    with tempfile.TemporaryDirectory() as directory, cluster("--groups", "3") as running:
+        measurement = Measurement(running, Path(directory), options.seconds)
+        run(measurement.load_command(3))
+        time.sleep(5)
+        idle = measurement.idle_cpu()
+        command = [*PROGRAM, "backup", str(measurement.history), "--follow", *measurement.address]
+        with subprocess.Popen(command) as follower:
+            try:
+                measurement.wait_for_point()
+                figures = measurement.cost(follower.pid, idle)
+                replays = [measurement.replay(follower.pid)]
+                figures |= measurement.oldest_point_while_rebalancing()
+                run(measurement.load_command(2 * options.seconds))
+                replays.append(measurement.replay(follower.pid))
+            finally:
+                follower.kill()
     for name, figure in [item for found in (figures, *replays) for item in found.items()]:
         print(f"{name:24}{figure:12.3f}")
     save("backup", options, **figures, replays=replays)
