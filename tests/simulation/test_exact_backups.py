@@ -217,6 +217,7 @@ async def test_a_leader_without_a_quorum_confirms_nothing(scene: Scene) -> None:
         await scene.access().call(leader.address, RELEASE, Commits, ReleaseGroups(G1))
 
 
+@pytest.mark.patches
 @in_quiet_cluster
 async def test_a_leader_that_is_replaced_during_its_barrier_confirms_nothing(scene: Scene) -> None:
     """As a follower it can pass the barrier, although its noted commit index is stale."""
