@@ -108,12 +108,14 @@ class Importer:
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
             latest = {record.key: record for record in batch}
-            await gather_all(
+            written = await gather_all(
                 self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values()
             )
             self._batch = ()
             self.rows += len(batch)
             self.size += sum(len(record.value) for record in batch)
+            for record, is_written in zip(latest.values(), written, strict=True):
+                self.size -= 0 if is_written else len(record.value)
             self._advance(len(batch))
 
     async def write_export(self, file: BinaryIO) -> None:
@@ -131,11 +133,10 @@ class Importer:
         await self.write(until_next_file())
         while parts:
             part = parts.pop()
-            await self._writer.put_file(
-                self._store.files, part, lambda: asyncio.to_thread(next, rows)
-            )
+            files = self._store.files
+            if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
+                self.size += part.size
             self.rows += 1
-            self.size += part.size
             await self.write(until_next_file())
 
     def progress(self) -> str:

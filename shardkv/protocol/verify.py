@@ -60,7 +60,7 @@ class ProgressQuery(NamedTuple):
 
 
 class ShardDigest(NamedTuple):
-    """The digest of the replica's data in one shard (`verify/digests.py`)."""
+    """The digest of the replica's data in one shard (`statemachine/digests.py`)."""
 
     shard: int
     digest: bytes

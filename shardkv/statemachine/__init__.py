@@ -6,5 +6,5 @@
   groups.
 - `idempotency.py` covers deduplication by idempotency key.
 - `ttl.py` covers key expiry.
-- `rows.py` defines the storage layout.
+- `rows.py` defines the storage layout, and `digests.py` hashes it to compare replicas.
 """

@@ -55,7 +55,7 @@ from shardkv.protocol.verify import (
     ShardDigest,
     VerifyProgress,
 )
-from shardkv.verify.digests import Digest, digests
+from shardkv.statemachine.digests import Digest, digests
 from shardkv.verify.replica_eviction import can_still_commit
 
 log = logging.getLogger("shardkv.verify_service")

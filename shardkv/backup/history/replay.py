@@ -27,8 +27,8 @@ from shardkv.backup.history.times import format_time
 from shardkv.backup.manifest import BackupNewer
 from shardkv.backup.rows import BackupDamaged
 from shardkv.backup.settling import ALL_ROWS, settle
+from shardkv.statemachine.digests import Digest, digests
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.verify.digests import Digest, digests
 
 BATCH_BYTES: Final = 64 * 1024
 """Entries are applied in batches of this size, as on a node."""

@@ -109,7 +109,8 @@ async def import_as_command(kv, path: Path) -> Counter[Omission]:
 async def import_from_python(kv, path: Path) -> Counter[Omission]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        await kv.import_file(path, if_absent=True)
+        result = await kv.import_file(path, if_absent=True)
+    assert result.rows or not result.size, "skipped rows must not count"
     counts = [int(str(each.message).partition("skipped ")[2].split()[0]) for each in caught]
     return Counter({Omission.EXISTING: sum(counts)})
 

@@ -35,7 +35,9 @@ from shardkv.protocol.verify import (
     ShardDigest,
     VerifyProgress,
 )
-from shardkv.verify import comparison, digests
+from shardkv.statemachine import digests
+from shardkv.statemachine.digests import Digest
+from shardkv.verify import comparison
 from shardkv.verify.comparison import (
     Comparison,
     DivergentReplica,
@@ -44,7 +46,6 @@ from shardkv.verify.comparison import (
     Verifier,
     compare_digests,
 )
-from shardkv.verify.digests import Digest
 from shardkv.verify.replica_eviction import can_still_commit
 from shardkv.verify.scrubber import Scrubber
 from tests.support import stores

@@ -22,8 +22,9 @@ from shardkv.protocol.verify import (
     ProgressQuery,
     ShardDigest,
 )
-from shardkv.verify import digests, service
-from shardkv.verify.digests import Digest
+from shardkv.statemachine import digests
+from shardkv.statemachine.digests import Digest
+from shardkv.verify import service
 from shardkv.verify.service import IDLE_SECONDS, JOBS_MAX, VerifyService
 from tests.support.memory_rows import MemoryRows
 
