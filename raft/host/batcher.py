@@ -58,6 +58,11 @@ class Batcher:
             self._release_when_due()
         return not self._release_scheduled
 
+    def resume(self, group: Group) -> None:
+        """Start a round with a group that was paused, and therefore ignored earlier rounds."""
+        self._waiting[group] = None
+        self.release_soon()
+
     def on_proposed(self, group: Group, now: float, is_fast: bool) -> None:
         """Record an entry. Other groups wait for it only if its group has been fast lately."""
         self._policy.on_proposed(now)

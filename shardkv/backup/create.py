@@ -27,7 +27,7 @@ from raft.types import EntryId, GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.backup.cluster import ClusterAccess, SnapshotSource, Survey, TryAgain
-from shardkv.backup.points import NodeTooOld, Point, PointMaker, WritesContinued
+from shardkv.backup.points import LastEntries, NodeTooOld, PointMaker, WritesContinued
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader
 from shardkv.backup.settling import ALL_ROWS, settle
 from shardkv.backup.staggered import pin_staggered
@@ -185,8 +185,8 @@ class BackupCreator:
                 if is_inexact := bool(obstacle) and len(groups) > 2:
                     self._progress(
                         "warning: this backup is not a point-in-time snapshot, because "
-                        f"{obstacle}. It has every transaction whole, but of two writes to "
-                        "different groups it may have only the later one"
+                        f"{obstacle}. It contains only whole transactions, but it may contain a "
+                        "write and miss an earlier write to another group"
                     )
                 config, directory = survey.view
                 nshards, nodes = len(config.shards), len(directory.nodes)
@@ -223,11 +223,11 @@ class BackupCreator:
         return ""
 
     async def _pin_at_point(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> None:
-        async def pin(gid: GroupId, point: Point) -> None:
+        async def pin(gid: GroupId, point: LastEntries) -> None:
             uuid = point.leaders[gid].status.uuid
             sources[gid] = await self._cluster.open_snapshot(survey, gid, uuid)
 
-        async def pin_all(point: Point) -> None:
+        async def pin_all(point: LastEntries) -> None:
             pins = [pin(gid, point) for gid in point.entries]
             for outcome in await asyncio.gather(*pins, return_exceptions=True):
                 if outcome is not None:

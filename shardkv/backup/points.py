@@ -62,7 +62,7 @@ class Leader(NamedTuple):
     status: ReplicaStatus
 
 
-class Point(NamedTuple):
+class LastEntries(NamedTuple):
     """The last entry of each group, with the leader that reported it."""
 
     entries: dict[GroupId, EntryId]
@@ -99,8 +99,8 @@ class PointMaker:
         self._budget_ms = 0  # the lowest budget of the nodes in this attempt
 
     async def make(
-        self, survey: Survey, while_held: Callable[[Point], Awaitable[None]] | None = None
-    ) -> Point:
+        self, survey: Survey, while_held: Callable[[LastEntries], Awaitable[None]] | None = None
+    ) -> LastEntries:
         """Return a point, which includes every write that was acknowledged before the call.
 
         The controller's index is read afterward, so it knows every configuration in the groups.
@@ -122,18 +122,18 @@ class PointMaker:
         positions |= await self._positions({CONTROLLER: leaders[CONTROLLER]}, 0)
         if positions[CONTROLLER].number != survey.view.config.number:
             raise TryAgain("the configuration changed")
-        return _point(positions, leaders)
+        return _last_entries(positions, leaders)
 
     async def _hold_and_release(
         self,
         groups: dict[GroupId, Leader],
         positions: dict[GroupId, Position],
-        while_held: Callable[[Point], Awaitable[None]] | None,
+        while_held: Callable[[LastEntries], Awaitable[None]] | None,
     ) -> dict[GroupId, Position]:
         """Return confirmed positions.
 
-        If any node lacks the budget, none is asked to hold, because the others would spend theirs
-        in vain. The given positions are then confirmed, which succeeds if nothing was written.
+        If any node lacks the budget, none is asked to hold, because the others would waste
+        theirs. The given positions are then confirmed, which succeeds if nothing was written.
         """
         loop = asyncio.get_running_loop()
         began, ms = loop.time(), HOLD_MS_MAX if while_held else self._hold_ms
@@ -143,7 +143,7 @@ class PointMaker:
             if is_affordable:
                 positions = await self._positions(groups, ms)
             if while_held is not None:
-                await while_held(_point(positions, groups))
+                await while_held(_last_entries(positions, groups))
         except TryAgain:
             await asyncio.gather(self._release(groups), return_exceptions=True)  # Holds expire.
             raise
@@ -210,6 +210,8 @@ def _check_shards(survey: Survey, positions: Mapping[GroupId, Position]) -> None
         raise TryAgain(str(error)) from None
 
 
-def _point(positions: Mapping[GroupId, Position], leaders: dict[GroupId, Leader]) -> Point:
+def _last_entries(
+    positions: Mapping[GroupId, Position], leaders: dict[GroupId, Leader]
+) -> LastEntries:
     entries = {gid: EntryId(Index(one.index), Term(one.term)) for gid, one in positions.items()}
-    return Point(entries, leaders)
+    return LastEntries(entries, leaders)

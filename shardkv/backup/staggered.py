@@ -1,7 +1,8 @@
 """The fallback for a backup that cannot be one instant: pin the snapshots one after another.
 
 Nodes before 0.6.0 support only this method. Every write that was acknowledged before the start is
-included. Of two writes to different groups during these milliseconds, only the later one may be.
+included. During these milliseconds, a write may be included although an earlier write to another
+group is not.
 
 **Every shard is included once.** A migration moves a shard from one group's log to another's, so
 the snapshots are accepted only if all are at the same configuration with no shard migrating. Each

@@ -112,6 +112,7 @@ async def test_the_list_shows_the_last_point_before_a_prefix_delete(scene, histo
         await scene.kv.delete_prefix(b"user/")
         await history.next_point()
         await scene.kv.delete_range(b"a", b"c")
+        await scene.kv.delete(b"user/0")  # is not listed
         await history.next_point()
 
     summary = catalog.summarize(history.target, history.series[0])

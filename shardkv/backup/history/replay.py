@@ -20,7 +20,7 @@ from shardctrler.types import CONTROLLER, ShardConfig
 from shardkv.backup.create import ChunkSink, ConsistentCut, GroupCut, write_group
 from shardkv.backup.history import segments
 from shardkv.backup.history.catalog import Point, Series
-from shardkv.backup.history.segments import Header, Position, Segment, Snapshot
+from shardkv.backup.history.segments import Header, Segment, SeriesPosition, Snapshot
 from shardkv.backup.history.series_writer import decode_page
 from shardkv.backup.history.targets import Target
 from shardkv.backup.history.times import format_time
@@ -37,7 +37,7 @@ BATCH_BYTES: Final = 64 * 1024
 class _Group:
     """One group's state in the scratch database."""
 
-    def __init__(self, disk: Disk, start: Position, nshards: int) -> None:
+    def __init__(self, disk: Disk, start: SeriesPosition, nshards: int) -> None:
         self.gid, self.uuid = GroupId(start.gid), start.uuid
         self.data = ReplicaData(disk, self.gid)
         # A later snapshot may have a lower index, for example after a recovery.
@@ -47,10 +47,10 @@ class _Group:
         )
 
     @property
-    def position(self) -> Position:
-        return Position(self.gid, self.uuid, *self.data.applied)
+    def position(self) -> SeriesPosition:
+        return SeriesPosition(self.gid, self.uuid, *self.data.applied)
 
-    async def load(self, start: Position, chunks: Iterable[bytes]) -> None:
+    async def load(self, start: SeriesPosition, chunks: Iterable[bytes]) -> None:
         staged = self.data.stage(SnapshotMeta(EntryId(Index(start.index), Term(start.term))))
         for chunk in chunks:
             staged.add(chunk)
@@ -99,7 +99,7 @@ class Replay:
         target: Target,
         series: Series,
         disk: Disk,
-        known: dict[Position, tuple[str, list[Digest]]] | None = None,
+        known: dict[SeriesPosition, tuple[str, list[Digest]]] | None = None,
     ) -> None:
         self.groups: dict[int, _Group] = {}
         self.last_point: int | None = None
@@ -148,7 +148,7 @@ class Replay:
         except StopReplica as error:
             raise BackupNewer(f"{path}: {error}; use the version that the cluster ran") from error
 
-    async def _load(self, start: Position, snapshot: Snapshot, nshards: int) -> None:
+    async def _load(self, start: SeriesPosition, snapshot: Snapshot, nshards: int) -> None:
         group, path = _Group(self._disk, start, nshards), f"{self._series.name}/{snapshot.file}"
         try:
             await group.load(
@@ -245,7 +245,7 @@ async def verify(
     scratch: Callable[[], AbstractAsyncContextManager[Disk]],
 ) -> AsyncIterator[Verified]:
     """Replay every series, newest first, and compare it with the snapshots of its successors."""
-    known: dict[Position, tuple[str, list[Digest]]] = {}
+    known: dict[SeriesPosition, tuple[str, list[Digest]]] = {}
     for series in reversed(history):
         async with scratch() as disk:
             replay, points, damage = Replay(target, series, disk, known), 0, ""

@@ -69,7 +69,7 @@ def is_partial(name: str) -> bool:
     )
 
 
-class Position(NamedTuple):
+class SeriesPosition(NamedTuple):
     """The last entry that a series has of a group."""
 
     gid: int
@@ -81,7 +81,7 @@ class Position(NamedTuple):
 class Start(NamedTuple):
     """A snapshot from which a group's later pages continue. It may never be completed."""
 
-    position: Position
+    position: SeriesPosition
     file: str
 
 
@@ -128,7 +128,7 @@ class Header(NamedTuple):
     starts: tuple[Start, ...]
     snapshots: tuple[Snapshot, ...]
     deletes: tuple[RangeDelete, ...]
-    positions: tuple[Position, ...]  # of the groups whose snapshots are complete
+    positions: tuple[SeriesPosition, ...]  # of the groups whose snapshots are complete
     point: PointInfo | None
     log_bytes: int  # in the series so far
     snapshot_bytes: int
@@ -195,7 +195,7 @@ def _parse_header(fields: dict[str, Any]) -> Header:
         members = tuple(Member(gid, term, tuple(voters)) for gid, term, voters in groups)
         settings = settings and {key: tuple(items) for key, items in settings.items()}
         point = PointInfo(members, nodes, settings)
-    starts = tuple(Start(Position(*position), file) for position, file in fields["starts"])
+    starts = tuple(Start(SeriesPosition(*position), file) for position, file in fields["starts"])
     snapshots = tuple(Snapshot(*one) for one in fields["snapshots"])
     if not all(SNAPSHOT_NAME.fullmatch(name) for name in [one.file for one in snapshots]):
         raise ValueError("a snapshot has an invalid name")
@@ -203,7 +203,7 @@ def _parse_header(fields: dict[str, Any]) -> Header:
         starts=starts,
         snapshots=snapshots,
         deletes=tuple(RangeDelete(*one) for one in fields["deletes"]),
-        positions=tuple(Position(*one) for one in fields["positions"]),
+        positions=tuple(SeriesPosition(*one) for one in fields["positions"]),
         point=point,
     )
 

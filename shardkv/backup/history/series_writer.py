@@ -35,15 +35,15 @@ from shardkv.backup.history.segments import (
     Member,
     Page,
     PointInfo,
-    Position,
     RangeDelete,
     Segment,
     SegmentName,
+    SeriesPosition,
     Snapshot,
     Start,
 )
 from shardkv.backup.history.targets import Target, put
-from shardkv.backup.points import Leader, Point
+from shardkv.backup.points import LastEntries, Leader
 from shardkv.backup.rows import BackupDamaged, RowReader
 from shardkv.protocol import admin
 from shardkv.protocol.backup import LOG, ReadLog, RetainedLog, RetainLogs
@@ -167,7 +167,7 @@ class SeriesWriter:
                 sources.append(source := await cluster.open_snapshot(survey, gid, uuid))
                 name = f"group-{gid}-{source.last.index}-{self._env.rng.randbytes(4).hex()}.rows"
                 log = self._logs[gid] = _Log(uuid, source.last, source.last.index, False)
-                self._starts.append(Start(Position(gid, uuid.hex(), *source.last), name))
+                self._starts.append(Start(SeriesPosition(gid, uuid.hex(), *source.last), name))
                 self._pages = [page for page in self._pages if page[0] != gid]
                 snapshot = await self._copy_snapshot(source, name, log)
             self._snapshots.append(snapshot)
@@ -289,7 +289,7 @@ class SeriesWriter:
         )
 
     async def add_point(
-        self, survey: Survey, point: Point, time: int, settings: BackupSettings | None
+        self, survey: Survey, point: LastEntries, time: int, settings: BackupSettings | None
     ) -> None:
         """Fetch the entries up to a point, and write a segment that ends with it.
 
@@ -340,7 +340,7 @@ class SeriesWriter:
                 for (prefix, end), start in self._deletes.items()
             ),
             positions=tuple(
-                Position(gid, log.uuid.hex(), *log.fetched)
+                SeriesPosition(gid, log.uuid.hex(), *log.fetched)
                 for gid, log in sorted(self._logs.items())
                 if log.has_snapshot
             ),

@@ -55,6 +55,15 @@ def test_free_space_watermark_has_hysteresis() -> None:
     assert has_disk_space == [True, True, False, False, False, True, True, False]
 
 
+@pytest.mark.parametrize(("free_mib", "is_spare"), [(100, False), (856, False), (857, True)])
+def test_backup_logs_are_kept_only_256_mib_above_the_watermark(free_mib, is_spare) -> None:
+    """Writes resume at 6% of the disk, which is 600 MiB."""
+    disk = DiskSpace(lambda: DiskUsage(free_mib * MIB, 10_000 * MIB))
+    disk.check()
+
+    assert disk.has_spare_space() is is_spare
+
+
 def test_low_disk_warning_shows_free_space_and_threshold() -> None:
     """While space is low, the warning shows the latest measurement and the level needed to
     recover."""
