@@ -1,5 +1,5 @@
 """Scorecard rows for the proofs of ownership in `docs/design/deletions.md`, and for the keepalives
-that stop a leader from aborting a live client's transaction.
+that stop a leader from aborting a live client's transaction. `deletions.md` here is their index.
 """
 
 from collections.abc import Iterator
