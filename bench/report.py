@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from bench.builds import ROOT
 from bench.measuring import RESULTS
 from bench.pages import features, headline, sizing
-from bench.pages.tables import Found, Section, build
+from bench.pages.tables import Found, Section
 
 PAGE: Final = ROOT / "docs/performance.md"
 README: Final = ROOT / "README.md"
@@ -21,44 +21,35 @@ README_END: Final = "<!-- end: generated -->\n"
 INTRODUCTION: Final = """\
 # Performance
 
-The first two sections compare shardkv with etcd under the loads that services generate. The rest
-cover sizing and individual features. Each section ends with the version, build, machine and command
-that produced it; rates from different sections are not comparable. The *default* build is what
-`make` installs, and the *compiled* build is what `make fast` installs.
+This page compares shardkv with etcd, and then covers sizing and individual features.
 [Optimizations](optimizations.md) explains the results.
+
+Each section ends with the version, machine and command that produced it. Rates from different
+sections are not comparable. Brackets give the lowest and highest value, and `bench/results/` has
+all figures. Unless a section says otherwise, the cluster has three nodes, which share one disk and
+{cores} cores with the clients, and run the default build on Python {python}.
 """
 
 RUNNING: Final = """\
 ## Running the benchmarks
 
     sudo apt-get install etcd-server wrk openssl
-    make bench                                  # about 30 minutes; rewrites this page and README
-    make bench BENCH_ETCD=build/etcd/usr/bin/etcd
-    make bench BENCH='--rows p32 http32 --rounds 2 --seconds 5'
-    make bench BENCH='--venv .venv/fast'        # the compiled build, or any other virtualenv
-    make bench BENCH=--help
-    shardkv bench --clients 100                 # a pipelined load on your own cluster
+    make bench                      # about 30 minutes; rewrites this page and the README
+    make bench BENCH=--help         # with options, only --publish rewrites them
+    shardkv bench --clients 100     # a pipelined load on your own cluster
 
-The benchmarks need Linux and an otherwise idle machine. `make bench` installs etcd's Python client
-into a virtualenv under build/. The row with a CPU quota needs writable cgroups (v1 or v2), which
-usually means root; without them, it is skipped with a message.
+The benchmarks need Linux and an idle machine, and `TMPDIR` must be on a real disk for fsync to
+count. The row with a CPU quota needs writable cgroups. Clusters use ports from 8300, or from
+`BENCH_PORT`. Failed operations never count toward a rate, and make the command fail.
 
-The benchmarks use the `etcd` on the PATH, unless `BENCH_ETCD` or `--etcd` names another binary.
-Debian 12 ships etcd 3.4, and Debian 13 ships 3.5.16. To use the newer one on Debian 12, download
-Debian 13's `etcd-server` package from a Debian mirror (`pool/main/e/etcd/`) and unpack it; it runs
-without being installed:
+Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` package:
 
     mkdir -p build && dpkg-deb --extract etcd-server_3.5.16-*.deb build/etcd
+    make bench BENCH_ETCD=build/etcd/usr/bin/etcd
 
-With options in `BENCH`, `make bench` prints its tables and writes to build/bench, and leaves the
-published results alone unless you add `--publish`. Failed operations never count toward a rate:
-they are listed, and the command fails. Clusters use ports from 8300, or from `BENCH_PORT`, and keep
-their data in `TMPDIR`, which must be on a real disk for fsync to count.
-
-To repeat another section, run the command shown at its end with `.venv/bin/python`, and then
-`python -m bench.report`. Transactions, locks and watches include etcd if Debian's `golang-go` and
-`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`, and regenerates
-this page by itself.
+To repeat another section, run its command with `.venv/bin/python`, and then
+`python -m bench.report`. Transactions, locks and watches include etcd if `golang-go` and
+`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`.
 """
 
 Results: TypeAlias = Mapping[str, Found]
@@ -100,7 +91,8 @@ def published() -> Results:
 
 def page(results: Results) -> str:
     """Return the text of the performance page."""
-    return "\n".join([INTRODUCTION, *_sections(results), RUNNING])
+    introduction = INTRODUCTION.format_map(results["clients"]["about"])
+    return "\n".join([introduction, *_sections(results), RUNNING])
 
 
 def readme(text: str, results: Results) -> str:
@@ -121,18 +113,24 @@ def _sections(results: Results) -> Iterator[str]:
     for name, (module, section) in SECTIONS.items():
         if name in results:
             yield from map(wrap, section(results[name]))
-            yield _provenance(module, results[name])
+            yield _provenance(module, results[name], results["clients"]["about"])
 
 
-def _provenance(module: str, found: Found) -> str:
+def _provenance(module: str, found: Found, usual: Found) -> str:
+    """Say how a result was measured, omitting what the introduction says about `usual`."""
     about = found["about"]
-    etcd = f"; etcd {found['etcd']}" if "etcd" in found else ""
+    facts = [f"shardkv {about['version']} ({about['commit']})"]
+    if about["compiled"]:
+        facts.append("compiled build")
+    if about["python"] != usual["python"]:
+        facts.append(f"Python {about['python']}")
+    if "etcd" in found:
+        facts.append(f"etcd {found['etcd']}")
+    if about["cores"] != usual["cores"]:
+        facts.append(f"{about['cores']} cores")
+    facts += [about["processor"], f"load average {about['load_before']:.1f}"]
     command = " ".join(["python -m", module, *_arguments(about["options"])])
-    return (
-        f"<sub>Measured on {build(about)} (commit {about['commit']}), Python {about['python']}"
-        f"{etcd}; {about['cores']} cores ({about['processor']}), load average "
-        f"{about['load_before']:.1f}. Command: `{command}`</sub>\n"
-    )
+    return f"<sub>{', '.join(facts)}: `{command}`</sub>\n"
 
 
 def _arguments(options: Found) -> Iterator[str]:

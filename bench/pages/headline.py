@@ -23,6 +23,8 @@ TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
 BUSY_CORES: Final = 0.8
 """A single-threaded load generator that uses more of a core than this may limit the rate."""
 SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
+UNLISTED_ROWS: Final = ("p8", "p32-tls", "http32-tls", "delay-leases")
+"""Rows that the page's tables of rates omit, because another row or table shows the same effect."""
 PERCENTILES: Final = {"p50_ms": "p50", "p99_ms": "p99"}
 _MORE_CORES: Final = (
     "Expect etcd to gain on machines with more cores: an etcd node can use them all, while a "
@@ -36,23 +38,20 @@ def clients(found: Found) -> Section:
     options = found["about"]["options"]
     yield "## Puts and gets\n"
     yield (
-        f"Each store has three nodes in one Raft group and {KEYS:,} keys with {VALUE_BYTES}-byte "
-        f"values. Nodes and clients share one machine with {found['about']['cores']} cores. Both "
-        "stores call fsync before they acknowledge a write, and both serve linearizable reads. "
-        "Every client picks keys at random and, unless an arrival rate is given, sends its next "
-        "request when the last one returns.\n"
+        f"Each store has one Raft group and {KEYS:,} keys with {VALUE_BYTES}-byte values. Both "
+        "call fsync before they acknowledge a write, and both serve linearizable reads. Every "
+        "client picks keys at random and sends its next request when the last one returns.\n"
     )
     yield (
-        "Each row starts new clusters and warms them up, so that opening connections and sessions "
-        "is not measured. It then measures "
-        f"the stores alternately, in {options['rounds']} rounds of {options['seconds']} s each. "
-        f"The rows that the README shows are measured in {options['runs']} separate runs, minutes "
-        "apart and on new clusters. Figures are medians over all rounds. The ratio is shardkv's "
-        "rate divided by etcd's in the same round, with the lowest and highest in brackets. CPU is "
-        "the CPU time per operation of all three servers, followed in parentheses by that of the "
-        "clients.\n"
+        "Each row warms up new clusters and then measures the stores alternately, in "
+        f"{options['rounds']} rounds of {options['seconds']} s. The README's rows are measured in "
+        f"{options['runs']} such runs, minutes apart. Figures are medians over all rounds, and "
+        "ratios compare rates within a round. CPU is the servers' CPU time per operation, with "
+        "the clients' in parentheses.\n"
     )
-    yield from tables(found)
+    yield from tables(
+        {**found, "rows": [r for r in found["rows"] if r["row"] not in UNLISTED_ROWS]}
+    )
     for problem in problems(found):
         yield f"**Warning:** {problem}.\n"
     for name, reason in found.get("skipped", {}).items():
@@ -60,42 +59,35 @@ def clients(found: Found) -> Section:
     yield "### Where etcd wins\n"
     yield etcd_wins(found)
     yield "### Workloads\n"
-    yield table(
-        ("Load", "shardkv", "etcd, addressed at its leader"),
-        [
-            ("**Processes:** one blocking call in flight each, as under gunicorn or Celery",
-             "`shardkv.connect`", f"{_etcd_client(found)}, on the same interpreter"),
-            ("**Threads:** one process with one shared client", "as above", "as above"),
-            ("**HTTP:** wrk, with JSON on keep-alive connections", "`/kv/{key}` at the leader",
-             "its JSON gateway"),
-            ("**gRPC:** one unary call in flight per connection, from a generator that writes "
-             "HTTP/2 frames directly", "`shardkv.v1.Kv` at the leader", "`etcdserverpb.KV`"),
-            ("**TLS and login:** TLS on all ports, and a user limited to one key prefix",
-             "a token", "a token from a password login"),
-            ("**asyncio:** a pipelined load, which independent clients do not generate",
-             "`shardkv bench`, whose client batches concurrent operations into one request",
-             "the gRPC generator, with 100 concurrent calls on one connection"),
-        ],
-        left=3,
-    )  # fmt: skip
-    yield from _method(found)
     yield (
-        "The rows with Python clients compare client libraries as well as servers. The HTTP and "
-        "gRPC rows use the same generator for both stores. wrk corrects its percentiles for "
-        "coordinated omission, so a stall raises its p99 more than that of the other rows. It also "
-        "reconnects in every round, and with TLS the handshakes raise its p99.\n"
+        "**Processes** have one blocking call in flight each, as under gunicorn or Celery, and "
+        "**threads** share one client. These rows compare client libraries as well as servers: "
+        f"`shardkv.connect` with {_etcd_client(found)}, the fastest etcd client of those tried. "
+        "etcd's clients always connect to its leader.\n"
     )
+    yield (
+        "**HTTP and gRPC** send the same load to each store's leader. HTTP uses wrk, with JSON on "
+        "keep-alive connections. wrk corrects for coordinated omission, so a stall raises its p99 "
+        "more than that of other rows. The gRPC generator writes HTTP/2 frames directly, with one "
+        "unary call in flight per connection.\n"
+    )
+    yield (
+        "**asyncio** is a pipelined load, which independent clients do not generate. `shardkv "
+        "bench` batches concurrent operations into one request. etcd gets the gRPC generator on "
+        "one connection, which was faster than its Python clients.\n"
+    )
+    yield from _method(found)
     yield _generator_load(found)
     yield "### Cost of TLS and authentication\n"
     yield (
-        "Throughput with TLS and authentication, divided by throughput without them in the "
-        "same round:\n"
+        "The table divides the throughput with TLS on all ports, and a token of a user who is "
+        "limited to one prefix, by the throughput without them.\n"
     )
     yield _protection_table(found)
 
 
 def tables(found: Found) -> Section:
-    """Yield a table for each measured operation, and one for memory."""
+    """Yield a table for each measured operation, and the range of memory use."""
     stores = (OURS, ETCD) if ETCD in found else (OURS,)
     head = ["Load"]
     for store in stores:
@@ -115,15 +107,15 @@ def tables(found: Found) -> Section:
         yield "### Latency at a fixed arrival rate\n"
         yield latencies
     yield "### Memory\n"
-    yield "The largest node's anonymous resident memory after any round, excluding mapped files:\n"
-    memory: dict[str, dict[str, float]] = {}
-    for (name, _), row in rows.items():
-        most = memory.setdefault(ROWS[name].title, dict.fromkeys(stores, 0.0))
-        for store in stores:
-            most[store] = max(most[store], *(one["memory_mb"] for one in row[store]))
-    yield table(
-        ("Load", *(f"{store} MB" for store in stores)),
-        [(title, *(f"{mb:.0f}" for mb in most.values())) for title, most in memory.items()],
+    ranges = []
+    for store in stores:
+        peaks: dict[str, float] = {}
+        for (name, _), row in rows.items():
+            peaks[name] = max(peaks.get(name, 0.0), *(one["memory_mb"] for one in row[store]))
+        ranges.append(f"{span(list(peaks.values()), '.0f')} MB for {store}")
+    yield (
+        "Depending on the load, the largest node's anonymous resident memory reached "
+        f"{' and '.join(ranges)}. This excludes mapped files.\n"
     )
 
 
@@ -131,12 +123,11 @@ def failover(found: Found) -> Section:
     yield "## Failover\n"
     yield (
         "One blocking client writes continuously while the leader gets `kill -9`. The outage is "
-        "the longest gap between two acknowledged writes. Both stores use their default election "
-        "timeouts. shardkv's client has default settings and retries by itself. etcd's client "
-        f"({_etcd_client(found)}) does not, "
-        "so the benchmark connects it to a surviving node and retries each call that fails or "
-        f"takes {ETCD_TIMEOUT_SECONDS * 1000:.0f} ms. This measures a crashed process; a frozen or "
-        "disconnected leader is detected only by the election timeout.\n"
+        "the longest gap between two acknowledged writes, with default election timeouts. "
+        "shardkv's client retries by itself. etcd's does not, so the benchmark connects it to a "
+        "surviving node and retries each call that fails or takes "
+        f"{ETCD_TIMEOUT_SECONDS * 1000:.0f} ms. A frozen or disconnected leader takes longer to "
+        "replace, because only the election timeout detects it.\n"
     )
     yield outage_table(found)
 
@@ -242,54 +233,37 @@ def _etcd_client(found: Found) -> str:
 
 
 def _method(found: Found) -> Section:
-    """Explain the choice of etcd's client, and the setup of the rows that model a deployment."""
-    if "etcd_client" in found:
-        yield (
-            "**etcd's client** is the fastest of those tried for each load. Processes and threads "
-            "call aetcd's generated stubs on a blocking grpcio channel. In short comparisons, "
-            "etcd-client-py 0.5.1, a binding of a Rust client, was about as fast with one call in "
-            "flight per process, and at most about half as fast with 16 threads. With 100 calls "
-            "in flight, the stubs on `grpc.aio` beat etcd-client-py, and the gRPC generator beat "
-            "both, so the asyncio row gives etcd the generator. "
-            "[Running the benchmarks](#running-the-benchmarks) explains how to get etcd 3.5.\n"
-        )
+    """Explain the setup of the rows that model a deployment."""
     measured = {row["row"] for row in found["rows"]}
     if "p16-quota" in measured:
         yield (
-            "**CPU quota:** every node of both stores runs in its own cgroup, limited to "
-            f"{ROWS['p16-quota'].node_cores:.0%} of a core in each {PERIOD_US / 1000:g} ms. As on "
-            "separate machines, the leader cannot borrow CPU time from its followers, and the "
-            "clients have CPU time to spare. The latencies include the time spent throttled.\n"
+            f"**CPU quota:** a cgroup limits every node to {ROWS['p16-quota'].node_cores:.0%} of "
+            f"a core in each {PERIOD_US / 1000:g} ms. As on separate machines, the leader cannot "
+            "borrow CPU time from its followers.\n"
         )
     if "p32-indirect" in measured:
         yield (
-            "**`direct_connections: false`:** shardkv's clients and nodes send everything over "
-            "gRPC, as they do when a firewall blocks the direct ports. etcd runs unchanged.\n"
+            "**`direct_connections: false`** sends everything over gRPC, as when a firewall "
+            "blocks the direct ports.\n"
         )
-    if measured & {"p1-leases", "delay-leases"}:
+    if "p1-leases" in measured:
         yield (
-            "**`read_leases: true`:** shardkv's leader serves gets under a "
-            "[read lease](data-model.md#read-leases), which assumes bounded clock drift. etcd runs "
-            "unchanged and confirms each linearizable read with a quorum, which does not.\n"
+            "**`read_leases: true`** serves gets under a [read lease](data-model.md#read-leases), "
+            "which assumes bounded clock drift. etcd still confirms each read with a quorum.\n"
         )
     if "delay" in measured:
         yield (
-            "**Delay between nodes:** the peer connections of both stores, including shardkv's "
-            f"direct connections, pass through a TCP proxy that holds data for {PEER_DELAY_MS} ms "
-            f"in each direction, so a round trip takes at least {2 * PEER_DELAY_MS} ms. Unlike "
-            "`tc netem`, the proxy needs no kernel support, but it shares the machine's cores and "
-            "adds its own scheduling delay. Client connections are not delayed. The load is an "
-            f"open loop: {PACED_PROCESSES} blocking processes take turns to send "
-            f"{ARRIVALS_PER_SECOND} evenly spaced requests per second. Latency counts from a "
-            "request's scheduled time, so it includes any wait behind a slow request. "
-            f"These rounds are {OPEN_LOOP_STRETCH} times as long as the others.\n"
+            f"**Fixed arrival rate:** {PACED_PROCESSES} processes take turns to send "
+            f"{ARRIVALS_PER_SECOND} evenly spaced requests per second, in rounds "
+            f"{OPEN_LOOP_STRETCH} times as long. Latency counts from a request's scheduled time. "
+            f"A TCP proxy on the same machine delays traffic between nodes by {PEER_DELAY_MS} ms "
+            "in each direction.\n"
         )
     if any(ROWS[name].capacity_share for name in measured):
         yield (
             f"**Capacity** is the rate of puts that {LOADED_PROCESSES} processes reach on shardkv "
-            "in a closed loop, with the same delay. They then offer a share of that rate to both "
-            "stores. A store that completes fewer requests per second is overloaded, and its "
-            "latency grows for as long as the round lasts.\n"
+            "with that delay. Both stores are offered a share of it. A store that completes fewer "
+            "requests is overloaded, and its latency grows throughout the round.\n"
         )
 
 

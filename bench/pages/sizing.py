@@ -1,6 +1,7 @@
 """The sections for sizing and operating a cluster."""
 
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 from typing import Final
 
 from bench.growth import relative_rate
@@ -10,13 +11,10 @@ from bench.pages.tables import Found, Section, spread, table
 LEVELDB_ACTIVITIES: Final = {"quiet": "idle", "flush": "memtable flush", "merge": "compaction"}
 HANDOVER_COLUMNS: Final = {
     "MiB": "Shard MiB",
-    "moves": "Moves",
     "seconds a move": "Seconds per move",
-    "longest put of a hand-over, ms": "Slowest put at cutover, median ms",
-    "the worst, ms": "Slowest put at cutover, max ms",
+    "the worst, ms": "Slowest put at cutover, ms",
     "p99 moving, ms": "p99 during move, ms",
     "p99 at rest, ms": "p99 before, ms",
-    "answers, of those at rest": "Relative put rate",
     "answers at full load": "Relative rate at full load",
     "failed": "Failed puts",
 }
@@ -25,16 +23,14 @@ TRANSFER_COLUMNS: Final = {
     "value bytes": "Value bytes",
     "MiB/s": "Median MiB/s",
     "slowest, MiB/s": "Slowest MiB/s",
-    "CPU ms per MiB": "CPU ms per MiB, all nodes",
 }
 
 
 def transfer(found: Found) -> Section:
     yield "## Shard transfer rate\n"
     yield (
-        "One shard moves back and forth between two groups on the same three nodes, without client "
-        "load. The rate counts keys and values, from the request to move the shard until the old "
-        "group has dropped it.\n"
+        "One shard moves between two groups, without client load. The rate counts keys and values, "
+        "from the request until the old group has dropped the shard.\n"
     )
     yield _columns(found["rows"], TRANSFER_COLUMNS)
 
@@ -43,10 +39,8 @@ def handover(found: Found) -> Section:
     yield "## Shard migration under load\n"
     yield (
         f"A client makes {found['about']['options']['rate']:,.0f} puts per second to a shard that "
-        "moves between two groups on the same three nodes. The transfer yields to client requests, "
-        "so it is slower than on an idle cluster. The cutover is the last second of a move. The "
-        "relative put rate compares the move with the time before it, at that fixed rate and at "
-        "full load.\n"
+        "moves between two groups. The transfer yields to client requests. The cutover is the last "
+        "second of a move. The relative rate compares the move with the time before it.\n"
     )
     yield _columns(found["rows"], HANDOVER_COLUMNS)
 
@@ -56,14 +50,12 @@ def join(found: Found) -> Section:
     idle = " and ".join(f"{run['seconds']:.1f}" for run in found["idle"])
     yield "## Adding a node under load\n"
     yield (
-        f"Three nodes hold {options['keys'] * options['size'] / 1e6:,.0f} MB, and three blocking "
-        f"clients together start {options['rate']} calls per second on a fixed schedule, half of "
-        "them puts. A fourth node joins, and three quarters of the shards migrate to new groups. "
-        "All nodes and clients share one disk and the machine's cores. Each row is one run. "
-        "Latencies are for the 15 seconds before the move, the move itself, and the 20 seconds "
-        "after it, in which the old replicas free their space. The p99 before the move varies "
-        "several times over between runs, so a single run gives no reliable ratio. The last column "
-        "is the longest delay with which a client started a call during the move."
+        f"The nodes hold {options['keys'] * options['size'] / 1e6:,.0f} MB, and three blocking "
+        f"clients together start {options['rate']} calls per second, half of them puts. A fourth "
+        "node joins, and three quarters of the shards migrate. Each row is one run, with the 15 "
+        "seconds before the move and the 20 after it. The last column is the longest delay with "
+        "which a client started a call during the move. The p99 varies too much between runs to "
+        "give a reliable ratio."
         + (f" Without clients, the move takes {idle} seconds.\n" if idle else "\n")
     )
 
@@ -92,31 +84,24 @@ def _columns(rows: Sequence[Found], titles: Mapping[str, str]) -> str:
 
 def events(found: Found) -> Section:
     yield "## Restarts and compaction\n"
-    rows: list[tuple[str, str]] = []
+    sentences = [f"The cluster has {found['about']['options']['keys']:,} keys."]
     for how, times in found.get("restart", {"seconds": {}})["seconds"].items():
         ready = spread([one["ready"] for one in times])
-        rows.append((f"From process start to `/readyz`, after {how}", ready))
+        sentences.append(f"After {how}, a node is ready {ready} s after it starts.")
     if "newcomer" in found:
-        rows.append(
-            (
-                "From `ctl add-replica` until the replica is a voter",
-                f"{found['newcomer']['seconds']:.2f}",
-            )
-        )
-    yield f"The cluster has three nodes and {found['about']['options']['keys']:,} keys.\n"
-    yield table(("Event", "Seconds"), rows)
+        sentences.append(f"A new replica becomes a voter in {found['newcomer']['seconds']:.1f} s.")
+    yield " ".join(sentences) + "\n"
     if "compaction" in found:
         run = found["compaction"]
         yield (
             f"A client puts {run['value_bytes']:,}-byte values at a fixed {run['rate']:,.0f} per "
-            "second. The puts are grouped by what LevelDB was doing on any node at the time, "
-            "according to its log.\n"
+            "second. The puts are grouped by what LevelDB was doing on any node at the time.\n"
         )
         yield table(
-            ("LevelDB", "Puts", "p50 ms", "p99 ms", "p99.9 ms", "Maximum ms"),
+            ("LevelDB", "p50 ms", "p99 ms", "Maximum ms"),
             [
-                (LEVELDB_ACTIVITIES[name], f"{row['puts']:,}",
-                 *(f"{row[of]:.1f}" for of in ("p50_ms", "p99_ms", "p999_ms", "max_ms")))
+                (LEVELDB_ACTIVITIES[name],
+                 *(f"{row[of]:.1f}" for of in ("p50_ms", "p99_ms", "max_ms")))
                 for name, row in run["rows"].items()
             ],
         )  # fmt: skip
@@ -125,23 +110,22 @@ def events(found: Found) -> Section:
 def growth(found: Found) -> Section:
     yield "## Large data sets\n"
     yield (
-        f"Two clusters alternately run a pipelined load of {found['about']['options']['clients']} "
-        "operations in flight; the idle one is paused. One stays at 10,000 keys and the other "
-        "grows. Parentheses show the growing cluster's rate divided by the small one's. Compaction "
-        "caused by the puts counts toward their time. Memory is that of the largest node; the "
-        "kernel can reclaim the mapped part.\n"
+        f"Two clusters alternately serve {found['about']['options']['clients']} operations in "
+        "flight; the idle one is paused. One stays at 10,000 keys and the other grows. "
+        "Parentheses show its rate divided by the small cluster's, including compaction. Memory is "
+        "that of the largest node; the kernel can reclaim the mapped part.\n"
     )
     rows = [
         (
             f"{row['keys']:,}", *map(_growth_cell, row["loads"]),
             f"{max(row['memory_mb']['anonymous']):,.0f}", f"{max(row['memory_mb']['mapped']):,.0f}",
-            f"{row['disk_mb']['data']:,.0f}", f"{row['disk_mb']['log']:,.0f}",
+            f"{row['disk_mb']['data']:,.0f}",
         )
         for row in found["rows"]
     ]  # fmt: skip
     yield table(
         ("Keys", "Puts/s", "Gets/s", "Anonymous memory, MB", "Mapped memory, MB",
-         "Data on disk, MB", "Raft log on disk, MB"),
+         "Data on disk, MB"),
         rows,
     )  # fmt: skip
 
@@ -156,16 +140,13 @@ def scaleout(found: Found) -> Section:
     yield (
         f"Each node is limited to {found['about']['options']['share']:.0%} of a core, so that one "
         "machine can stand in for several. Every three nodes add one group and the given number of "
-        "pipelined operations. A cell shows operations per second, the speedup over the smallest "
-        "cluster, and the CPU time per operation of all nodes.\n"
+        "pipelined operations. A cell shows operations per second and the speedup.\n"
     )
     loads = sorted({(row["kind"], row["in_flight"]) for row in found["rows"]}, reverse=True)
     rows = []
     for kind, in_flight in loads:
         same = [r for r in found["rows"] if (r["kind"], r["in_flight"]) == (kind, in_flight)]
-        cells = [
-            f"{row['rate']:,.0f} ({row['gain']:.2f}), {row['microseconds']:.0f} µs" for row in same
-        ]
+        cells = [f"{row['rate']:,.0f} ({row['gain']:.2f})" for row in same]
         rows.append([f"{kind}, {in_flight} in flight", *cells])
     counts = sorted({row["nodes"] for row in found["rows"]})
     yield table(("Load per three nodes", *(f"{count} nodes" for count in counts)), rows)
@@ -173,23 +154,13 @@ def scaleout(found: Found) -> Section:
 
 def groups(found: Found) -> Section:
     yield "## Idle groups\n"
-    yield (
-        "Three nodes host the groups, without client load. A cell shows the mean per node, and the "
-        "maximum in parentheses.\n"
-    )
-    rows = []
-    for row in found["rows"]:
-        cells = [str(row["groups"])]
-        for name, form in (
-            ("cpu_share", "{:.2%}"), ("frames_per_second", "{:.0f}"),
-            ("messages_per_second", "{:,.0f}"), ("anonymous_mb", "{:.0f}"),
-        ):  # fmt: skip
-            values = [node[name] for node in row["nodes"]]
-            mean = sum(values) / len(values)
-            cells.append(f"{form.format(mean)} ({form.format(max(values))})")
-        rows.append([*cells, f"{row['started_seconds']:.1f}"])
-    yield table(
-        ("Groups", "CPU, share of a core", "Frames sent/s", "Raft messages sent/s",
-         "Anonymous memory, MB", "Cluster startup, s"),
-        rows,
-    )  # fmt: skip
+    yield "The figures are means per node, without client load.\n"
+    forms = {"cpu_share": ".1%", "frames_per_second": ".0f", "anonymous_mb": ".0f"}
+    rows = [
+        [
+            row["groups"],
+            *(format(fmean(n[name] for n in row["nodes"]), form) for name, form in forms.items()),
+        ]
+        for row in found["rows"]
+    ]
+    yield table(("Groups", "Share of a core", "Frames sent/s", "Anonymous memory, MB"), rows)

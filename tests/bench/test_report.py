@@ -43,6 +43,23 @@ def test_published_page_matches_the_result_files() -> None:
     assert report.PAGE.read_text() == expected, "run `python -m bench.report`"
 
 
+def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
+    results = dict(report.published())
+    assert "compiled build" not in report.page(results)
+
+    about = {**results["files"]["about"], "compiled": True, "python": "3.99.0", "cores": 64}
+    results["files"] = {**results["files"], "about": about}
+
+    assert "compiled build, Python 3.99.0, 64 cores" in report.page(results)
+
+
+def test_the_terminal_shows_the_rows_that_the_page_omits() -> None:
+    found, row = result(rounds(1), rounds(1)), f"| {ROWS['p8'].title} |"
+
+    assert row in "\n".join(headline.tables(found))
+    assert row not in "\n".join(headline.clients(found))
+
+
 def test_every_result_file_has_a_section() -> None:
     assert {path.stem for path in report.RESULTS.glob("*.json")} <= set(report.SECTIONS)
 
@@ -72,9 +89,8 @@ def test_the_gateway_is_compared_with_each_client_including_the_nodes() -> None:
 
     text = "\n".join(features.gateway({"rows": rows}))
 
-    assert "| GET | 1 | 60 (30) | 30 (10) | 120 (40) | 5.0 |" in text
-    assert "| GET | 1 | 2.00 [2.00, 2.00] | 0.50 [0.50, 0.50] | 12.00 [12.00, 12.00] |" in text
-    assert "| GET | 16 | 60 (30) | 30 (10) |  | 5.0 |" in text
+    assert "| GET | 1 | 60 (30) | 30 (10) | 120 (40) | 5.0 | 12.0 |" in text
+    assert "| GET | 16 | 60 (30) | 30 (10) |  | 5.0 | 12.0 |" in text
 
 
 def test_the_readme_table_also_shows_a_loss() -> None:
