@@ -31,9 +31,9 @@ README: Final = " ".join((ROOT / "README.md").read_text().split())
 
 
 def test_each_guarantee_names_tests_that_exist() -> None:
-    page = (ROOT / "docs/testing.md").read_text()
+    page = (ROOT / "tests/guarantees.md").read_text()
     table = re.search(r"(?m)^\| Guarantee \|.*\n\|[-| ]+\n((?:\|.*\n)+)", page)
-    assert table, "docs/testing.md has no table whose first column is Guarantee"
+    assert table, "tests/guarantees.md has no table whose first column is Guarantee"
 
     for row in table[1].splitlines():
         tests = re.findall(r"`([^`]+)::([^`]+)`", row)

@@ -41,7 +41,7 @@ _MAIN_FEATURES: Final = (
 )
 FEATURES: Final = (*_MAIN_FEATURES, "points")
 FIRST_SEED_WITH_POINTS: Final = 41
-"""Lower seeds have points only if required. docs/testing.md gives detection rates for them."""
+"""Lower seeds have points only if required. The README here gives their detection rates."""
 _GRANTS: Final = (
     *("", "", "app/", "app/", "app/", "app/a", "app/b", "app/{", "app", "etc/", "etc/app/"),
     *("zone/", "{", "{app/"),
