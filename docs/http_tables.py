@@ -4,7 +4,6 @@ Each table is written between `<!-- BEGIN GENERATED name -->` and `<!-- END GENE
 The rest of the page is edited directly.
 """
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,13 +16,11 @@ PAGE: Final = Path(__file__).with_name("http.md")
 UNUSUAL: Final = (409, 412, 429, 500, 503, 504, 507)
 """Statuses that have a more specific meaning in this API than in HTTP generally."""
 
-KNOWN: Final = frozenset(
-    ("If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "Range")
-) | {"key", "value", "values", "prefix", "after", "limit"}
-"""Parameters omitted from the table because they are self-explanatory or described in the text."""
+KEY_PATH: Final = "/kv/{key}"
+"""The path whose parameters the page describes. A node's `/docs` describes all others."""
 
-ELSEWHERE_MIN: Final = 4
-"""A description shared by more routes than this is labeled "Other routes" instead of listed."""
+EXPLAINED: Final = frozenset(("If-Match", "If-None-Match"))
+"""Parameters of `KEY_PATH` that the page's text explains."""
 
 
 def with_current_tables(page: str) -> str:
@@ -60,34 +57,25 @@ def _routes(document: dict[str, Any]) -> list[str]:
 
 
 def _query_and_headers(operation: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return an operation's parameters, except those in the path, which the guide explains."""
-    return [one for one in operation.get("parameters", ()) if one["in"] != "path"]
+    """Return an operation's parameters, except `timeout` and those in the path."""
+    parameters = operation.get("parameters", ())
+    return [one for one in parameters if one["in"] != "path" and one["name"] != "timeout"]
 
 
 def _parameters(document: dict[str, Any]) -> list[str]:
-    """Return a table with one row for each distinct description of a parameter."""
-    meanings: dict[str, dict[str, list[tuple[str, str]]]] = {}
-    for path, methods in document["paths"].items():
-        for method, operation in methods.items():
-            for parameter in _query_and_headers(operation):
-                if parameter["name"] not in KNOWN:
-                    found = meanings.setdefault(f"`{parameter['name']}`", {})
-                    found.setdefault(parameter["description"], []).append((method.upper(), path))
+    """Return a table with one row for each distinct description of a parameter of a key."""
+    meanings: dict[str, dict[str, list[str]]] = {}
+    for method, operation in document["paths"][KEY_PATH].items():
+        for parameter in _query_and_headers(operation):
+            if parameter["name"] not in EXPLAINED:
+                found = meanings.setdefault(parameter["name"], {})
+                found.setdefault(parameter["description"], []).append(method.upper())
     lines = ["| Parameter | Description |", "|---|---|"]
-    for name, found in sorted(meanings.items(), key=lambda item: item[0].lower()):
-        for meaning, routes in sorted(found.items(), key=lambda item: len(item[1])):
-            where = f"{_where(routes, found.values())}: " if len(found) > 1 else ""
-            lines.append(f"| {name} | {where}{meaning} |")
+    for name in sorted(meanings, key=str.lower):
+        for meaning, methods in meanings[name].items():
+            where = f" ({', '.join(methods)})" if len(meanings[name]) > 1 else ""
+            lines.append(f"| `{name}`{where} | {meaning} |")
     return lines
-
-
-def _where(routes: list[tuple[str, str]], all_routes: Iterable[list[tuple[str, str]]]) -> str:
-    """Return a short label for the routes that share one description of a parameter."""
-    if len(routes) > ELSEWHERE_MIN:
-        return "Other routes"
-    others = {path for found in all_routes if found is not routes for _, path in found}
-    names = (path if path not in others else f"{method} {path}" for method, path in routes)
-    return ", ".join(f"`{name}`" for name in dict.fromkeys(names))
 
 
 def _statuses() -> list[str]:

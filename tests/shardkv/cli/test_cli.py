@@ -55,16 +55,10 @@ def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: 
     assert all(name in out for name in COMMANDS)
 
 
-def test_cli_docs_list_every_command(capsys: pytest.CaptureFixture[str]) -> None:
-    """To update the page, copy the output of `--help`."""
-    page = " ".join((ROOT / "docs/cli.md").read_text().split())
-    listed = run_cli(capsys, "--help")[1].partition("Keys:\n")[2]
-    verbs = shardkv.get_command(click.Context(shardkv), "ctl")
+def test_cli_docs_list_every_command() -> None:
+    table = (ROOT / "docs/cli.md").read_text().partition("| Task | Commands |")[2].split("\n\n")[0]
 
-    assert f"```text Keys: {' '.join(listed.split())} ```" in page
-    assert isinstance(verbs, click.Group)
-    names = verbs.list_commands(click.Context(verbs))
-    assert ", ".join(f"`{name}`" for name in names) in page
+    assert sorted(table.split("`")[1::2]) == sorted(COMMANDS)
 
 
 @pytest.mark.parametrize("command", [name for name in COMMANDS if name != "help"])
