@@ -42,6 +42,7 @@ nav:
   - Developer guide:
       - python.md
       - views.md
+      - app-testing.md
       - data-model.md
       - transactions.md
       - ttl.md

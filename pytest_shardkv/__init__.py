@@ -1,4 +1,4 @@
-"""The pytest plugin, which provides the `shardkv_store` and `shardkv_cluster` fixtures.
+"""The pytest plugin, with the `shardkv_store`, `shardkv_cluster` and `shardkv_sim` fixtures.
 
 pytest imports this module in every test run of an environment that has shardkv installed. It is
 therefore outside the `shardkv` package, and imports that package only when a fixture is used.
@@ -6,8 +6,11 @@ therefore outside the `shardkv` package, and imports that package only when a fi
 
 from __future__ import annotations
 
+import datetime
+import inspect
 import os
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import pytest
@@ -15,8 +18,22 @@ import pytest
 if TYPE_CHECKING:
     from shardkv import Store
     from shardkv.testing import LocalCluster
+    from simulator.applications.simulation import Simulation
 
 _PACKAGES = ("labrpc", "raft", "shardctrler", "shardkv", "simulator")
+_MARKER = "shardkv_sim(seeds=100, cluster=False, timeout=600)"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    add = parser.getgroup("shardkv").addoption
+    add("--shardkv-seed", type=int, metavar="N", help="replay seed N of shardkv_sim tests")
+    add("--shardkv-seeds", type=int, metavar="N", help="run shardkv_sim tests with N seeds")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", f"{_MARKER}: options for the shardkv_sim fixture")
+    if (count := config.option.shardkv_seeds) is not None and count < 1:
+        raise pytest.UsageError(f"--shardkv-seeds must be at least 1, got {count}")
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
@@ -36,6 +53,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 @pytest.fixture
 def shardkv_store() -> Iterator[Store]:
     """An empty in-memory shardkv store, which is discarded after the test."""
+    _require_server("shardkv_store")
     import shardkv
 
     with shardkv.open(":memory:") as store:
@@ -51,11 +69,57 @@ def shardkv_cluster(
     During the test, `SHARDKV_ENDPOINTS` names this cluster and the other `SHARDKV_` variables are
     unset, so `shardkv.connect()` without arguments cannot reach a production cluster.
     """
-    from shardkv.settings.env import PREFIX, variable
+    _require_server("shardkv_cluster")
     from shardkv.testing import LocalCluster
+
+    with LocalCluster(tmp_path_factory.mktemp("shardkv")) as cluster:
+        _use_endpoints(monkeypatch, cluster.endpoints)
+        yield cluster
+
+
+@pytest.fixture
+def shardkv_sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
+    """A simulated shardkv cluster, which runs the test once per seed, with different faults.
+
+    `run(function)` and `start(function)` run application code under faults, `kv` is a client for
+    setup and assertions, and `eventually(check)` retries an assertion in simulated time.
+    """
+    _require_server("shardkv_sim")
+    if type(datetime.datetime) is not type:
+        pytest.fail(
+            "shardkv_sim has its own clock; do not combine it with freezegun", pytrace=False
+        )
+    from pytest_shardkv.simulation import for_each_seed
+    from simulator.applications.patches import patched
+    from simulator.applications.simulation import Simulation
+
+    markers = list(request.node.iter_markers("shardkv_sim"))
+    options = {name: value for marker in reversed(markers) for name, value in marker.kwargs.items()}
+    seeds = options.pop("seeds", 100)
+    is_valid = isinstance(seeds, int) and seeds > 0 and options.keys() <= {"cluster", "timeout"}
+    if not is_valid or any(marker.args for marker in markers):
+        pytest.fail(f"invalid marker; the options are {_MARKER}", pytrace=False)
+    if inspect.iscoroutinefunction(request.function):
+        pytest.fail("the test must not be async; pass async functions to run", pytrace=False)
+    simulation = Simulation(**options)
+    with pytest.MonkeyPatch.context() as monkeypatch, patched():
+        _use_endpoints(monkeypatch, "simulated.invalid:7400")
+        monkeypatch.setattr(request.node, "obj", for_each_seed(request.node, simulation, seeds))
+        yield simulation
+
+
+def _use_endpoints(monkeypatch: pytest.MonkeyPatch, endpoints: str) -> None:
+    from shardkv.settings.env import PREFIX, variable
 
     for name in [name for name in os.environ if name.startswith(PREFIX)]:
         monkeypatch.delenv(name)
-    with LocalCluster(tmp_path_factory.mktemp("shardkv")) as cluster:
-        monkeypatch.setenv(variable("endpoints"), cluster.endpoints)
-        yield cluster
+    monkeypatch.setenv(variable("endpoints"), endpoints)
+
+
+def _require_server(fixture: str) -> None:
+    if find_spec("shardkv.node") is None:
+        pytest.fail(
+            f"the {fixture} fixture runs the server, but only the shardkv-client package is "
+            "installed; install the shardkv package as well",
+            pytrace=False,
+        )

@@ -71,4 +71,9 @@ def create_app(kv: shardkv.Store | None = None) -> Flask:
     def name_too_long(error: shardkv.KeyTooLong) -> ResponseReturnValue:
         return "the name is too long", 414
 
+    @app.errorhandler(shardkv.Unavailable)
+    @app.errorhandler(shardkv.OutcomeUnknown)
+    def store_unavailable(error: shardkv.ShardKVError) -> ResponseReturnValue:
+        return "the store did not respond; try again later", 503
+
     return app

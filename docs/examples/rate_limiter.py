@@ -33,6 +33,8 @@ class Limiter:
         """Count a request and return the seconds that the client must wait, or 0 if allowed."""
         span, passed = divmod(int(self._clock()), self.seconds)
         count = self.kv.add(f"requests/{who}/{span}", 1, ttl=2 * self.seconds)
+        if self._clock() >= (span + 2) * self.seconds:
+            return 1  # The request stalled, so the counter may have expired and started again.
         return 0 if count <= self.requests else self.seconds - passed
 
     def check(self) -> Response | None:

@@ -112,6 +112,8 @@ class VirtualLoop(base_events.BaseEventLoop):
     `failures` holds the message and exception of each unhandled failure.
     """
 
+    task_class: "Callable[..., asyncio.Task[Any]]" = asyncio.Task
+
     # Attributes of the base class
     _ready: "deque[Any]"
     _stopping: bool
@@ -148,6 +150,10 @@ class VirtualLoop(base_events.BaseEventLoop):
     def resume(self, process: str) -> None:
         """Resume a process, and run its suspended callbacks in order."""
         self._ready.extend(self._suspended.pop(process, ()))
+
+    def resume_all(self) -> None:
+        for process in list(self._suspended):
+            self.resume(process)
 
     def is_paused(self, process: str) -> bool:
         return process in self._suspended
@@ -338,11 +344,11 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> "asyncio.Task[T]":
         self._tasks_created += 1  # asyncio's default names are numbered across a process's loops
         name = f"{self._tasks_created}:{getattr(work, '__qualname__', type(work).__name__)}"
-        return asyncio.Task(work, loop=loop, name=name, context=context)
+        return self.task_class(work, loop=loop, name=name, context=context)
 
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """Return the unfinished tasks in creation order."""
-        return sorted(asyncio.all_tasks(self), key=_creation_order)
+        return sorted(asyncio.tasks.all_tasks(self), key=_creation_order)
 
     def _record_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -401,8 +407,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             self._cancel_remaining()
 
     def _cancel_remaining(self) -> None:
-        for process in list(self._suspended):
-            self.resume(process)  # otherwise its tasks would never see the cancellation
+        self.resume_all()  # otherwise paused tasks would never see the cancellation
         if rest := self.tasks():
             for task in rest:
                 task.cancel()

@@ -112,6 +112,7 @@ class _Link:
         "faults",
         "has_faults",
         "own_faults",
+        "retransmits",
         "rng",
         "stalled",
     )
@@ -119,7 +120,7 @@ class _Link:
     def __init__(self, rng: Random, faults: Faults) -> None:
         self.rng, self._random = rng, rng.random
         self.own_faults = False
-        self.cut = False
+        self.cut = self.retransmits = False
         self.stalled: list[Callable[[], None]] = []  # requests to send when the link is repaired
         self.set_faults(faults)
 
@@ -228,8 +229,13 @@ class SimNetwork:
             if not link.own_faults:
                 link.set_faults(faults)
 
-    def cut(self, source: Address, target: Address) -> None:
-        """Drop all later messages in one direction. Messages already in flight still arrive."""
+    def cut(self, source: Address, target: Address, *, retransmits: bool = False) -> None:
+        """Drop all later messages in one direction. Messages already in flight still arrive.
+
+        Args:
+            retransmits: Like the network's attribute, but only for this cut.
+        """
+        self.link(source, target).retransmits = retransmits
         self._set_link_state(source, target, is_up=False)
 
     def reconnect(self, source: Address, target: Address) -> None:
@@ -304,6 +310,8 @@ class SimTransport:
         self.context = copy_context()
         """The context for handlers, so that they belong to this process instead of the sender."""
         self.alive = True
+        self.before_call: Callable[[str], None] | None = None
+        """An optional callback that gets the method of each request, just before it is sent."""
         self.book = AddressBook()
         self.resolver = Resolver(
             network.stale_names, network.process, self.book, self._on_wrong_peer
@@ -334,6 +342,8 @@ class SimTransport:
         counts.calls += 1
         counts.calls_by_method[method] += 1
         counts.call_bytes += len(body)
+        if self.before_call is not None:
+            self.before_call(method)
         call = _Call(self, to, method, body)
         self._outgoing[call] = None
         call.send()
@@ -496,7 +506,7 @@ class _Call:
     def send(self) -> None:
         network = self.caller.network
         link = network.link(self.caller.address, self.to)
-        if link.cut and network.retransmits:
+        if link.cut and (link.retransmits or network.retransmits):
             link.stalled.append(self._retransmit)
             return
         delay = _transit_time(link, len(self.body))
@@ -557,6 +567,7 @@ class _Call:
 
     def expire(self, timeout: float) -> None:
         """Fail the call because it has timed out."""
+        timeout = round(timeout, 3)
         if self.certainly_unsent:
             self.fail(Unreachable(f"could not connect to {self.to} within {timeout} s"))
         else:

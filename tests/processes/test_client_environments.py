@@ -384,3 +384,16 @@ def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Pat
     numbers, refusal = done.stdout.splitlines()
     assert numbers == "2 2000000"
     assert "'shardkv.node' is not part of the installed distribution `shardkv-client`" in refusal
+
+    for name in ("pytest", "_pytest", "pluggy", "iniconfig", "packaging", "pygments", "py"):
+        place = Path(find_spec(name).origin)
+        place = place.parent if place.name == "__init__.py" else place
+        (packages / place.name).symlink_to(place)
+    (tmp_path / "test_app.py").write_text(
+        "".join(f"def test_{name}(shardkv_{name}): ...\n" for name in ("store", "cluster", "sim"))
+    )
+    done = subprocess.run(
+        [python, "-m", "pytest", "-qrN", "test_app.py"],
+        capture_output=True, text=True, timeout=60, check=False, cwd=tmp_path, env=environment(),
+    )  # fmt: skip
+    assert done.stdout.count("install the shardkv package as well") == 3, done.stdout + done.stderr

@@ -1,0 +1,1 @@
+"""Runs applications against a simulated cluster, for the `shardkv_sim` pytest fixture."""

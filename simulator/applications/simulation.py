@@ -1,0 +1,238 @@
+"""The object that the `shardkv_sim` fixture provides, and one run of a test with one seed."""
+
+import asyncio
+import gc
+import inspect
+import random
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import VirtualLoop
+from shardkv import Store, aio
+from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
+from simulator.applications.clients import SimulatedStore, connected
+from simulator.applications.faults import FAULTS_MAX, Faults, Plan
+from simulator.applications.processes import (
+    MainProcess,
+    Process,
+    Task,
+    ThreadProcess,
+    World,
+    current_process,
+)
+from simulator.applications.trace import Trace
+from simulator.applications.watchdog import watchdog
+from simulator.cluster import SimCluster
+
+T = TypeVar("T")
+Function = Callable[[Any], Any]
+
+SHARDS: Final = 16
+ADVICE: Final = "use async def or functools.partial instead of a lambda, or return a list"
+BACKGROUND_SECONDS: Final = 3.0
+"""How long faults still start after the functions of `run` return, if other processes remain."""
+
+
+class Outcome(NamedTuple):
+    failure: BaseException | None
+    trace: Trace
+    faults: Plan
+
+
+class Simulation:
+    """A simulated cluster and the application's processes. Every seed starts with an empty store.
+
+    A process is a blocking or `async def` function that takes a client of the same kind.
+
+    Args:
+        cluster: Whether to simulate three nodes with faults of their own, instead of one.
+        timeout: The limit for one seed in simulated seconds, in addition to the faults' duration.
+
+    Attributes:
+        kv: A blocking client for setup and assertions. No fault is aimed at it.
+        seed: The current seed.
+    """
+
+    def __init__(self, *, cluster: bool = False, timeout: float = 600.0) -> None:
+        self._is_cluster, self._timeout, self.seed = cluster, timeout, 0
+        self.kv: Store = SimulatedStore(
+            TIMEOUT_SECONDS_MAX, lambda: current_process().world.processes[0]
+        )
+
+    def __repr__(self) -> str:
+        return f"<shardkv_sim, seed {self.seed}>"
+
+    def run(self, *functions: Function, restart: bool = False) -> list[Any]:
+        """Run functions as concurrent processes under faults, and return their results.
+
+        All faults have ended when this returns. If a function raises an exception, so does `run`.
+
+        Args:
+            restart: Whether the processes may crash. The function is then called again.
+        """
+        process = current_process()
+        results = [self._start(function, restart) for function in functions]
+
+        async def finish() -> list[Any]:
+            values = await asyncio.gather(*results)
+            if any(not other.has_ended for other in process.world.processes[1:]):
+                await asyncio.sleep(BACKGROUND_SECONDS)
+            await self._faults.end()
+            return values
+
+        return process.wait(finish)
+
+    def start(self, function: Function, *, restart: bool = False) -> None:
+        """Start a process that runs under faults while the test waits, until the test ends.
+
+        If the function raises an exception, the test fails. `restart` is as for `run`.
+        """
+        world = current_process().world
+
+        def report(result: "asyncio.Future[Any]") -> None:
+            if (error := result.exception()) is not None:
+                world.fail(error)
+
+        self._start(function, restart).add_done_callback(report, context=world.context.copy())
+
+    def eventually(self, check: Callable[[], T], *, timeout: float = 60.0) -> T:
+        """Call `check` until it passes, and return its result.
+
+        It fails if it raises `AssertionError` or returns a false value. A function that only
+        asserts may return None, but a lambda may not.
+
+        Args:
+            timeout: The limit in simulated seconds, in addition to the faults' duration.
+        """
+        process = current_process()
+        events, clock = process.world.trace.events, process.world.loop.time
+        began, is_lambda = clock(), getattr(check, "__name__", "") == "<lambda>"
+        while True:
+            earlier = set(events)
+            try:
+                result = check()
+                if (result is None and not is_lambda) or _is_true(result):
+                    return result
+                raise AssertionError(f"the check returned {result!r}")
+            except AssertionError as error:
+                waited = clock() - began
+                if waited > timeout + self._faults.seconds:
+                    error.add_note(f"eventually gave up after {waited:.0f} simulated seconds")
+                    raise
+            for event in events.keys() - earlier:  # The trace shows only the last attempt.
+                if event.process == process.label:
+                    del events[event]
+            process.wait(partial(asyncio.sleep, min(0.05 + waited / 10, 2)))
+
+    def _start(self, function: Function, restart: bool) -> "asyncio.Future[Any]":
+        if not callable(function):
+            raise TypeError(f"expected a function that takes a client, got {function!r}")
+        world = current_process().world
+        inner = function.func if isinstance(function, partial) else function
+        name = getattr(inner, "__name__", type(inner).__name__).replace("<lambda>", "process")
+        self._names[name] += 1
+        label, result = f"{name}-{self._names[name]}", world.loop.create_future()
+        is_async = any(map(inspect.iscoroutinefunction, (function, type(inner).__call__)))
+
+        async def main(process: Process) -> None:
+            try:
+                kv = await aio.Opening(connected()) if is_async else SimulatedStore(TIMEOUT_SECONDS)
+                value = await process.call(function, kv)
+                if inspect.iscoroutine(value) or inspect.isgenerator(value):
+                    value.close()
+                    process.escape("a returned coroutine or generator", ADVICE)
+                result.set_result(value)
+            except BaseException as error:  # `run` or `start` reports it.
+                if isinstance(error, SystemExit) and not error.code:
+                    result.set_result(None)
+                elif isinstance(error, Exception):
+                    result.set_exception(error)
+                else:
+                    world.fail(error)
+            if not world.is_over:
+                process.end()
+
+        def spawn() -> None:
+            process = (Process if is_async else ThreadProcess)(world, label)
+            process.restart = spawn if restart else None
+            self._faults.aim_at(process)
+            process.spawn(main(process))
+
+        self._faults.remaining = FAULTS_MAX
+        spawn()
+        return result
+
+    def play(self, test: Callable[[], object], seed: int, plan: Plan | None) -> Outcome:
+        """Run a test once, with the faults of `plan` or else the seed's. The fixture calls this."""
+        self.seed, self._names = seed, Counter[str]()
+        with ExitStack() as stack:
+            if gc.isenabled():  # A collection would close abandoned watches at arbitrary times.
+                gc.disable()
+                stack.callback(gc.enable)
+            gc.collect(1)
+            stack.callback(random.setstate, random.getstate())
+            random.seed(seed)
+            loop = VirtualLoop()
+            loop.task_class = Task
+            stack.enter_context(watchdog(loop))
+            stack.callback(_shut_down, loop)
+            world = loop.run_until_complete(self._bootstrap(loop, plan))
+            try:
+                MainProcess(world, "test").context.run(test)
+            except BaseException as error:  # The caller reports it.
+                world.fail(error)
+            finally:
+                world.is_over = True
+                trace, world.trace = world.trace, Trace(loop.time)
+        return Outcome(world.failure, trace, self._faults.injected)
+
+    async def _bootstrap(self, loop: VirtualLoop, plan: Plan | None) -> World:
+        nodes, groups = (3, 2) if self._is_cluster else (1, 1)
+        cluster = SimCluster(
+            Chance(self.seed), nodes=nodes, replicas=nodes, groups=groups, nshards=SHARDS
+        )
+        clerk, admin = await cluster.bootstrap()
+        await clerk.count()  # Wait until all shards are served.
+        world = World(loop, cluster)
+        self._faults = Faults(world, admin if self._is_cluster else None, plan)
+        self._time_limit = loop.create_task(self._limit_time(world))
+        return world
+
+    async def _limit_time(self, world: World) -> None:
+        waited = 0.0
+        while (limit := self._timeout + self._faults.seconds) > waited:
+            await asyncio.sleep(limit - waited)
+            waited = limit
+        waiting = [f"{one.label} after {one.where}" for one in world.processes if not one.has_ended]
+        world.fail(
+            TimeoutError(
+                f"the test did not finish in {self._timeout:g} simulated seconds; still running: "
+                f"{', '.join(waiting[1:] or waiting)}. Use start for a function that never "
+                "returns, or raise the timeout of the shardkv_sim marker"
+            )
+        )
+
+
+def _is_true(result: object) -> bool:
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the check of eventually must not be an async function")
+    return bool(result)
+
+
+def _shut_down(loop: VirtualLoop) -> None:
+    """Cancel all tasks, which also unwinds the threads. A task may need several attempts."""
+    for _ in range(100):
+        tasks = loop.tasks()
+        for task in tasks:
+            task.cancel()
+        loop.resume_all()
+        loop.call_later(0.001, loop.stop)
+        loop.run_forever()
+        if not tasks:
+            break
+    loop.close()

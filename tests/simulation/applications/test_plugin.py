@@ -1,0 +1,214 @@
+"""Tests for the `shardkv_sim` fixture as a pytest plugin, and for the page that teaches it."""
+
+import asyncio
+import gc
+import os
+import random
+import re
+import shlex
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+
+import pytest
+
+import shardkv
+from shardkv import aio, sync
+from simulator.applications import calls
+from tests.support.app_examples import blocks, failing_seeds, page_tests, source
+from tests.support.processes import ROOT, environment
+
+
+def run_pytest(directory, *arguments, text=None, stdin="", **env):
+    if text is not None:
+        (directory / "test_shop.py").write_text(text)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:schemathesis", *arguments],
+        cwd=directory,
+        env=environment(**env),
+        input=stdin,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return done.stdout + done.stderr
+
+
+def reports(output):
+    found = re.findall(r"(?ms)^E +Seed \d+ failed.*?^E +(?:Replay|The failure)[^\n]*\n", output)
+    return [re.sub(rf"(?m)^E {{{one.index('S') - 1}}}", "", one) for one in found]
+
+
+@pytest.mark.release
+def test_the_page_finds_four_bugs_and_another_process_replays_them(tmp_path):
+    output = run_pytest(tmp_path, "-n", "2", text=source(fixed=False), PYTHONHASHSEED="1")
+
+    assert "4 failed" in output
+    assert blocks("text")[0] in reports(output)
+    assert not re.search(r"0x[0-9a-f]{6}|simulator/|pytest_shardkv", output)
+    for report in reports(output):
+        assert len(report.splitlines()) <= 30
+        assert report.count("FAULT") <= 1
+        replay = shlex.split(report.partition("Replay: pytest")[2])
+        assert reports(run_pytest(tmp_path, *replay, PYTHONHASHSEED="2")) == [report]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("cluster", [False, True])
+@pytest.mark.parametrize("name", page_tests(fixed=False))
+def test_each_bug_is_found_and_its_fix_passes(name, cluster):
+    failed = failing_seeds(page_tests(fixed=False)[name], range(1, 101), cluster=cluster)
+    seed, outcome = next(failed)
+    failed.close()
+
+    assert isinstance(outcome.failure, AssertionError)
+    assert not list(
+        failing_seeds(page_tests(fixed=True)[name], {seed, *range(15)}, cluster=cluster)
+    )
+
+
+@pytest.mark.release
+def test_the_readme_example_fails_as_it_says(tmp_path):
+    blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())
+    [example] = [block for block in blocks if "shardkv_sim" in block]
+
+    [report] = reports(run_pytest(tmp_path, text=f"import shardkv\n{example}"))
+
+    assert "replies are lost" in report
+
+
+@pytest.mark.release
+def test_options_parameters_and_other_fixtures(tmp_path):
+    text = """
+import logging, pytest
+
+seen = []
+pytestmark = pytest.mark.shardkv_sim(seeds=2)
+
+@pytest.mark.shardkv_sim(cluster=True)
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_parameters(shardkv_sim, name, tmp_path):
+    seen.append((name, shardkv_sim.seed))
+
+class TestClass:
+    def test_method(self, shardkv_sim):
+        seen.append(("method", shardkv_sim.seed))
+
+def test_seen():
+    print(seen)
+
+def test_skipped(shardkv_sim):
+    shardkv_sim.run(lambda kv: pytest.skip("from a process"))
+
+def test_output(shardkv_sim):
+    print("printed in seed", shardkv_sim.seed)
+    logging.warning("logged in seed %d", shardkv_sim.seed)
+    if shardkv_sim.seed == 2:
+        pytest.fail("the second seed")
+
+def test_shared_state(shardkv_sim, runs=[]):
+    runs.append(1)
+    assert len(runs) == 1
+
+@pytest.mark.shardkv_sim(seed=2)
+def test_typo(shardkv_sim):
+    pass
+
+async def test_async(shardkv_sim):
+    pass
+"""
+    output = run_pytest(tmp_path, "-rA", "--strict-markers", "--tb=short", text=text)
+
+    assert "2 failed, 4 passed, 1 skipped, 2 errors" in output
+    assert "[('a', 1), ('a', 2), ('b', 1), ('b', 2), ('method', 1), ('method', 2)]" in output
+    assert re.findall(r"(?m)(\w+ in seed \d)$", output) == ["printed in seed 2", "logged in seed 2"]
+    assert "Replay: pytest test_shop.py::test_output --shardkv-seed 2" in output
+    assert "Does the test keep state in a fixture or a global variable?" in output
+    assert "invalid marker; the options are shardkv_sim(seeds=100" in output
+    assert "the test must not be async" in output
+    selection = "-s", "-k", "method or seen"
+    assert "3), ('method', 4)]" in run_pytest(tmp_path, *selection, "--shardkv-seeds", "4")
+    assert "[('method', 77)]" in run_pytest(tmp_path, *selection, "--shardkv-seed", "77")
+    assert "1 failed, 4 passed, 1 skipped in" in run_pytest(tmp_path, "-x")
+
+
+@pytest.mark.release
+def test_debuggers_stop_in_the_applications_frames(tmp_path):
+    text = """
+import simulator.applications.watchdog
+simulator.applications.watchdog.STUCK_SECONDS = 1
+
+def worker(kv):
+    secret = 6 * 7
+    raise KeyError
+
+def test_post_mortem(shardkv_sim):
+    shardkv_sim.run(worker)
+
+def test_breakpoint(shardkv_sim):
+    def pause(kv):
+        breakpoint()
+        return 1
+    shardkv_sim.run(pause)
+"""
+    output = run_pytest(tmp_path, "--pdb", "-k", "mortem", text=text, stdin="p secret + 100\nc\n")
+    assert "142" in output.partition("entering PDB")[2]
+
+    stay = "!import select; select.select([], [], [], 2.5)\nc\n"  # for longer than the limit
+    assert "1 passed" in run_pytest(tmp_path, "-k", "break", "--shardkv-seed", "1", stdin=stay)
+
+
+@pytest.mark.release
+def test_ctrl_c_and_a_timeout_end_the_search(tmp_path):
+    text = """
+import os, signal, pytest
+
+def spin(kv):
+    while True:
+        pass
+
+@pytest.mark.timeout(2)
+def test_timeout(shardkv_sim):
+    shardkv_sim.run(spin)
+
+def test_interrupt(shardkv_sim):
+    shardkv_sim.run(lambda kv: spin(os.kill(os.getpid(), signal.SIGINT)))
+
+def test_never_reached():
+    pass
+"""
+    output = run_pytest(tmp_path, text=text)
+
+    assert "Failed: Timeout" in output
+    assert "KeyboardInterrupt" in output
+    assert "1 failed in" in output
+    assert not reports(output)
+
+
+def test_everything_that_is_patched_is_restored():
+    def state():
+        owners = [time, os, random, socket, threading, asyncio, asyncio.events, aio, sync, datetime]
+        owners += [random.Random, socket.socket, threading.Thread, threading.Condition]
+        owners += [ThreadPoolExecutor, *calls.CLASSES]
+        return [dict(vars(one)) for one in owners], state.__defaults__, random.getstate()
+
+    def work(kv, clock=time.time):
+        assert clock is not before_clock[0]
+        kv.put("key", str(random.random()))
+        raise KeyError
+
+    before_clock, before = [time.time], state()
+
+    [(_, outcome)] = failing_seeds(lambda sim: sim.run(work), [2])
+
+    assert isinstance(outcome.failure, KeyError | shardkv.ShardKVError)
+    assert state() == before
+    assert work.__defaults__ == (time.time,)
+    assert gc.isenabled()
+    assert datetime.now().timestamp() == pytest.approx(
+        time.clock_gettime(time.CLOCK_REALTIME), 1e-6
+    )

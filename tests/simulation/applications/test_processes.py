@@ -1,0 +1,436 @@
+"""Tests for what a process under `shardkv_sim` can do, and for the errors when it cannot."""
+
+import asyncio
+import queue
+import random
+import secrets
+import signal
+import socket
+import threading
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache, partial
+from time import monotonic, sleep
+
+import pytest
+
+import shardkv
+from shardkv import aio, connect
+from simulator.applications import watchdog
+from simulator.applications.processes import NotSimulated
+from tests.support.app_examples import failing_seeds
+
+TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
+few_seeds = pytest.mark.shardkv_sim(seeds=3)
+
+
+def first_failure(test, seeds=range(1, 101), **options):
+    outcomes = failing_seeds(test, seeds, **options)
+    try:
+        return next(outcomes)[1]
+    finally:
+        outcomes.close()
+
+
+# Time and randomness
+
+
+@few_seeds
+def test_every_clock_follows_a_sleep(shardkv_sim):
+    def clocks(default=time.time, *, keyword=time.monotonic):
+        return [
+            *(time.time(), monotonic(), time.perf_counter(), time.time_ns() / 1e9),
+            *(default(), keyword(), datetime.now(UTC).timestamp(), datetime.now().timestamp()),
+        ]
+
+    def measure(kv):
+        before = clocks()
+        sleep(100)
+        return [after - one for one, after in zip(before, clocks(), strict=True)]
+
+    [elapsed] = shardkv_sim.run(measure)
+
+    assert elapsed[0] >= 100
+    assert elapsed == pytest.approx([elapsed[0]] * 8, abs=1e-3)
+
+
+def read_default_clock(clock=time.time, *, other=time.monotonic):
+    return clock(), other()
+
+
+@dataclass
+class Job:
+    created: float = field(default_factory=time.time)
+
+
+@few_seeds
+def test_a_clock_that_is_a_default_is_simulated(shardkv_sim):
+    assert read_default_clock() == (Job().created, time.monotonic())
+    assert Job().created == time.time()
+
+
+@few_seeds
+def test_a_worker_can_handle_signals_and_cancel_its_tasks(shardkv_sim):
+    async def work(kv):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print)
+        order = []
+
+        async def note(number):
+            order.append(number)
+
+        for done in asyncio.as_completed(map(note, range(20))):
+            await done
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        return order
+
+    results = shardkv_sim.run(work, lambda kv: signal.signal(signal.SIGTERM, print))
+
+    assert results == [list(range(20)), signal.SIG_DFL]
+    assert shardkv_sim.kv.put("the server", "still runs")
+
+
+@few_seeds
+def test_a_key_expires_while_the_test_sleeps(shardkv_sim):
+    assert shardkv_sim.kv.count() == 0
+    shardkv_sim.kv.put("key", "value", ttl=30)
+    time.sleep(29)
+    assert "key" in shardkv_sim.kv
+    time.sleep(5)
+    assert "key" not in shardkv_sim.kv
+
+
+def test_random_values_depend_only_on_the_seed():
+    drawn = []
+
+    def draw(kv):
+        return random.random(), random.Random().random(), uuid.uuid4(), secrets.token_hex()
+
+    assert not list(failing_seeds(lambda sim: drawn.extend(sim.run(draw)), [1, 2, 1]))
+    assert drawn[0] == drawn[2]
+    assert not set(drawn[0]) & set(drawn[1])
+
+
+@few_seeds
+def test_processes_wait_for_events_and_queues_in_simulated_time(shardkv_sim):
+    jobs, stop = queue.Queue(), threading.Event()
+
+    def consume(kv):
+        with pytest.raises(queue.Empty):
+            jobs.get(timeout=1)
+        return jobs.get(), stop.wait(1000)
+
+    def produce(kv):
+        assert not stop.wait(100)
+        jobs.put("job")
+        stop.set()
+
+    assert shardkv_sim.run(consume, produce) == [("job", True), None]
+
+
+# Clients
+
+
+@cache
+def global_client():
+    return connect("production.invalid:7400")
+
+
+@pytest.fixture
+def users(shardkv_sim):
+    return shardkv.connect().view("user/")
+
+
+@few_seeds
+def test_clients_in_globals_and_fixtures_work_in_every_seed(shardkv_sim, users):
+    def register(name, kv):
+        while name not in registered:
+            with suppress(*TRANSIENT):
+                users[name] = 1
+                global_client().put(name, "registered")
+                registered.add(name)
+
+    registered = set()
+    assert not users
+    shardkv_sim.run(partial(register, "a"), partial(register, "b"))
+
+    assert dict(users) == {"a": 1, "b": 1}
+    assert shardkv_sim.kv.get("b") == b"registered"
+
+
+@few_seeds
+def test_a_closed_client_rejects_calls(shardkv_sim):
+    with shardkv.connect(timeout=3) as kv:
+        kv.put("key", "value")
+
+    with pytest.raises(shardkv.Closed):
+        kv.get("key")
+    assert shardkv_sim.kv.get("key") == b"value"
+
+
+@pytest.mark.slow
+@pytest.mark.shardkv_sim(seeds=15)
+def test_no_fault_reaches_the_tests_client_even_inside_a_process(shardkv_sim):
+    def count(kv):
+        for number in range(1, 6):
+            with suppress(*TRANSIENT):
+                kv.get("count")
+            assert shardkv_sim.kv.add("count", 1, timeout=100) == number
+
+    shardkv_sim.run(count)
+
+
+def test_a_call_from_a_fixture_is_rejected(users):
+    with pytest.raises(shardkv.Closed, match="every seed starts with an empty store"):
+        Context().run(users.get, "a")
+
+
+# Faults
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_the_only_write_of_a_process_can_have_either_unknown_outcome(is_applied):
+    def write(kv):
+        with suppress(shardkv.Unavailable):
+            try:
+                kv.put("key", "value")
+            except shardkv.OutcomeUnknown:
+                return "unknown"
+
+    def test(sim):
+        assert (sim.run(write), "key" in sim.kv) != (["unknown"], is_applied)
+
+    assert first_failure(test).faults
+
+
+@pytest.mark.slow
+def test_a_holder_sees_that_its_lock_is_lost():
+    def hold(kv):
+        with suppress(shardkv.LockLost, *TRANSIENT), kv.lock("lock", ttl=5) as held:
+            assert not held.lost.wait(30), "lost"
+
+    assert "lost" in str(first_failure(lambda sim: sim.run(hold)).failure)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_crash_skips_cleanup_and_restarts_the_function(is_async):
+    def test(sim):
+        steps = []
+
+        def work(kv):
+            steps.append("start")
+            try:
+                with suppress(*TRANSIENT):
+                    kv.put("key", "value")
+            finally:
+                steps.append("cleanup")
+
+        async def async_work(kv):
+            steps.append("start")
+            try:
+                with suppress(*TRANSIENT):
+                    await kv.put("key", "value")
+            finally:
+                steps.append("cleanup")
+
+        sim.run(async_work if is_async else work, restart=True)
+        assert steps != ["start", "start", "cleanup"]
+
+    outcome = first_failure(test)
+
+    assert "crashes, and restarts after" in "".join(outcome.trace.lines(30))
+    for thread in threading.enumerate():
+        if thread.name == "work-1":
+            thread.join()  # The end of the run has unwound the crashed process.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fixed", [False, True])
+def test_an_async_retry_needs_an_idempotency_key(fixed):
+    async def charge(order):
+        async with aio.connect("cluster:7400") as kv:
+            while True:
+                with suppress(*TRANSIENT):
+                    return await kv.append("total", "x", idempotency_key=order if fixed else None)
+                await asyncio.sleep(1)
+
+    async def shop(kv):
+        await asyncio.gather(*map(charge, "abc"))
+        with suppress(shardkv.LockLost, *TRANSIENT):
+            async with kv.lock("report") as held:
+                await held.put("report", str([row.key async for row in kv.list("t")]))
+
+    def test(sim):
+        sim.run(shop)
+        assert sim.kv.get("total") == b"xxx"
+
+    failed = dict(failing_seeds(test, range(1, 21)))
+
+    assert bool(failed) != fixed
+    for outcome in failed.values():
+        assert "kv.append('total', 'x', idempotency_key=None) raised OutcomeUnknown" in "".join(
+            outcome.trace.lines(30)
+        )
+
+
+@pytest.mark.release
+def test_cluster_mode_injects_every_cluster_fault():
+    def count(kv):
+        for number in range(10):
+            while True:
+                with suppress(*TRANSIENT):
+                    kv.append(f"count/{number}", "1", idempotency_key="once")
+                    break
+
+    def test(sim):
+        sim.run(count)
+        assert [row.value for row in sim.kv.list("count/", values=True)] == [b"1"] * 10
+        raise LookupError  # so that the trace is kept
+
+    outcomes = dict(failing_seeds(test, range(1, 31), cluster=True)).values()
+
+    assert {type(outcome.failure) for outcome in outcomes} == {LookupError}
+    text = "".join(line for outcome in outcomes for line in outcome.trace.lines(100))
+    for fault in ("is killed", "is cut off", "lose power", "move away"):
+        assert fault in text
+
+
+# Failures
+
+
+def test_an_error_in_a_background_process_is_not_retried_by_eventually():
+    def fail(kv):
+        raise AssertionError("in the background")
+
+    def test(sim):
+        sim.start(fail)
+        sim.eventually(lambda: "key" in sim.kv)
+
+    assert str(first_failure(test).failure) == "in the background"
+
+
+def test_eventually_reports_only_its_last_attempt():
+    outcome = first_failure(lambda sim: sim.eventually(lambda: sim.kv.get("done"), timeout=20))
+
+    assert str(outcome.failure) == "the check returned None"
+    assert outcome.failure.__notes__[0].startswith("eventually gave up after 2")
+    [line] = outcome.trace.lines(30)
+    assert line.endswith("kv.get('done') -> None")
+
+
+@few_seeds
+def test_run_raises_the_error_of_a_process(shardkv_sim):
+    with pytest.raises(ZeroDivisionError):
+        shardkv_sim.run(lambda kv: 1 / 0)
+
+
+def test_a_forgotten_task_that_fails_fails_the_test():
+    async def fail():
+        raise KeyError("forgotten")
+
+    async def work(kv):
+        asyncio.create_task(fail())  # noqa: RUF006
+        await asyncio.sleep(1)
+
+    assert repr(first_failure(lambda sim: sim.run(work)).failure) == "KeyError('forgotten')"
+
+
+def test_a_process_that_never_returns_is_named_and_stopped():
+    def stubborn(kv):
+        while True:
+            with suppress(BaseException):
+                time.sleep(1)
+
+    failure = first_failure(lambda sim: sim.run(stubborn), timeout=20).failure
+
+    assert "20 simulated seconds; still running: stubborn-1 after test_processes.py:" in str(
+        failure
+    )
+
+
+# Escapes
+
+
+def use_pool(kv):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(kv.get, "key").result()
+
+
+def retry_socket(kv):
+    while True:
+        with suppress(Exception), socket.socket() as connection:
+            connection.connect(("127.0.0.1", 1))
+
+
+async def use_thread(kv):
+    await asyncio.to_thread(print)
+
+
+async def open_connection(kv):
+    await asyncio.open_connection("127.0.0.1", 1)
+
+
+async def block(kv):
+    time.sleep(1)  # noqa: ASYNC251
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (use_pool, "use_pool-1: a thread cannot be simulated; pass its function to shardkv_sim"),
+        (use_thread, "a thread cannot"),
+        (lambda kv: threading.Thread(target=print).start(), "process-1: a thread cannot"),
+        (lambda kv: shardkv.open(":memory:"), "a thread cannot"),
+        (retry_socket, "a real socket"),
+        (open_connection, "a real socket"),
+        (lambda kv: asyncio.new_event_loop(), "another event loop"),
+        (block, "a blocking call in async code"),
+        (lambda kv: block(kv), "use async def or functools.partial instead"),
+    ],
+)
+def test_an_escape_is_a_clear_error(function, message):
+    failure = first_failure(lambda sim: sim.run(function)).failure
+
+    assert isinstance(failure, NotSimulated)
+    assert message in str(failure)
+
+
+def test_a_real_store_is_rejected(shardkv_store):
+    failure = first_failure(lambda sim: sim.run(lambda kv: shardkv_store.put("a", "b"))).failure
+
+    assert "a real store cannot be simulated" in str(failure)
+    assert shardkv_store.get("a") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["lock", "spin", "lock in the test"])
+def test_a_stuck_process_is_reported_with_its_line(kind, monkeypatch):
+    monkeypatch.setattr(watchdog, "STUCK_SECONDS", 1)
+    lock, threads = threading.Lock(), []
+
+    def stuck(kv):
+        threads.append(threading.current_thread())
+        while kind == "spin":
+            pass
+        with lock:
+            time.sleep(100)
+
+    def test(sim):
+        sim.start(stuck)
+        sim.eventually(lambda: threads)
+        if kind == "lock in the test":
+            lock.acquire()
+        sim.run(stuck)
+
+    failure = first_failure(test).failure
+
+    assert f"the wait at {__file__}:" in str(failure)
+    for thread in threads:
+        thread.join()
