@@ -10,7 +10,7 @@ import datetime
 import inspect
 import os
 from collections.abc import Iterator
-from importlib.util import find_spec
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 import pytest
@@ -117,9 +117,7 @@ def _use_endpoints(monkeypatch: pytest.MonkeyPatch, endpoints: str) -> None:
 
 
 def _require_server(fixture: str) -> None:
-    if find_spec("shardkv.node") is None:
-        pytest.fail(
-            f"the {fixture} fixture runs the server, but only the shardkv-client package is "
-            "installed; install the shardkv package as well",
-            pytrace=False,
-        )
+    try:
+        import_module("shardkv.node")
+    except ModuleNotFoundError as error:  # Its message says what to install.
+        raise pytest.fail.Exception(f"{fixture} needs the server: {error}", pytrace=False) from None

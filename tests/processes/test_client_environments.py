@@ -396,4 +396,4 @@ def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Pat
         [python, "-m", "pytest", "-qrN", "test_app.py"],
         capture_output=True, text=True, timeout=60, check=False, cwd=tmp_path, env=environment(),
     )  # fmt: skip
-    assert done.stdout.count("install the shardkv package as well") == 3, done.stdout + done.stderr
+    assert done.stdout.count("install `shardkv` from the same URL") == 3, done.stdout + done.stderr
