@@ -10,15 +10,15 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && { test "$(uname -m)" = x86_64 || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
 WORKDIR /src
-COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
-COPY stubs stubs
+COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY tools tools
 COPY raft raft
 COPY labrpc labrpc
 COPY shardctrler shardctrler
 COPY shardkv shardkv
 COPY labs labs
 COPY pytest_shardkv pytest_shardkv
-# HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `hatch_build.py`). The last command
+# HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `tools/hatch_build.py`). The last command
 # verifies that the compiled modules load. The constraints select the tested version of every package;
 # only variables pass them on to pip's isolated build environment.
 RUN python -m venv /opt/shardkv \

@@ -3,7 +3,7 @@
 The pages link to files outside `docs/`, such as the README, and to example programs and
 configuration files. This script copies the pages to `build/docs-source`, gives each linked file a
 page of its own, adjusts the links and adds the API reference. `make docs` then runs Zensical on
-that directory.
+that directory, with a copy of `docs/mkdocs.yml` beside it.
 """
 
 import posixpath
@@ -17,10 +17,10 @@ from docs import api_reference
 
 ROOT: Final = Path(__file__).parents[1]
 OUTPUT: Final = ROOT / "build" / "docs-source"
-TOP_LEVEL_PAGES: Final = {
+PROJECT_PAGES: Final = {
     "README.md": "index.md",
     "CONTRIBUTING.md": "contributing.md",
-    "SECURITY.md": "security-policy.md",
+    ".github/SECURITY.md": "security-policy.md",
     "CHANGELOG.md": "changelog.md",
 }
 _LANGUAGES: Final = {".py": "python", ".mjs": "javascript", ".yaml": "yaml", ".proto": "protobuf"}
@@ -31,7 +31,7 @@ def site_files() -> dict[str, bytes]:
     """Return the content of every input file of the site, by its path."""
     files = {name: text.encode() for name, text in api_reference.pages().items()}
     guides = (page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md"))
-    for page in (*TOP_LEVEL_PAGES, *guides):
+    for page in (*PROJECT_PAGES, *guides):
         text = (ROOT / page).read_text()
         files[_site_path(page)] = _CODE_OR_LINK.sub(partial(_redirect, page), text).encode()
         for match in _CODE_OR_LINK.finditer(text):
@@ -65,7 +65,7 @@ def _site_path(path: str) -> str:
     """Return where the file at a repository path appears on the site."""
     if Path(path).suffix in _LANGUAGES:
         return f"source/{path}.md"
-    return TOP_LEVEL_PAGES.get(path, path.removeprefix("docs/"))
+    return PROJECT_PAGES.get(path, path.removeprefix("docs/"))
 
 
 def main() -> None:
@@ -74,6 +74,7 @@ def main() -> None:
     for name, content in site_files().items():
         (OUTPUT / name).parent.mkdir(parents=True, exist_ok=True)
         (OUTPUT / name).write_bytes(content)
+    shutil.copy(ROOT / "docs" / "mkdocs.yml", OUTPUT.parent)
 
 
 if __name__ == "__main__":

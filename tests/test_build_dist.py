@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-import build_dist
-from build_dist import DistError, check_sdist_contents, export_commit, run
+from tools import build_dist
+from tools.build_dist import DistError, check_sdist_contents, export_commit, run
 
 
 def test_only_committed_content_is_exported(

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.makefiles import makefile_text
+
 ROOT = Path(__file__).parents[1]
 RUN = ROOT / ".ci" / "run"
 TOOL = """#!/bin/sh
@@ -143,12 +145,12 @@ def test_only_tests_of_real_processes_or_sockets_are_retried(
 
 def retry_options() -> str:
     """Return the pytest options that the Makefile uses for a second attempt."""
-    (options,) = re.findall(r"(?m)^RETRY := (.+)$", (ROOT / "Makefile").read_text())
+    (options,) = re.findall(r"(?m)^RETRY := (.+)$", makefile_text())
     return str(options)
 
 
 def test_every_retry_target_refuses_other_failures() -> None:
-    recipes = re.findall(r"(?m)^([\w-]+-again):.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text())
+    recipes = re.findall(r"(?m)^([\w-]+-again):.*\n((?:\t.*\n)+)", makefile_text())
 
     assert {target for target, _ in recipes} >= set(re.findall(r"[\w-]+-again", RUN.read_text()))
     assert [target for target, recipe in recipes if "$(RETRY)" not in recipe] == []

@@ -20,8 +20,8 @@ WAITS: Final = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncWith, ast.AsyncFor
 
 
 def compiled() -> list[Path]:
-    """Return the files that `hatch_build.py` lists. Importing it would need hatchling."""
-    for node in ast.parse((ROOT / "hatch_build.py").read_text()).body:
+    """Return the files that `tools/hatch_build.py` lists. Importing it would need hatchling."""
+    for node in ast.parse((ROOT / "tools/hatch_build.py").read_text()).body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "COMPILED":
             return [ROOT / path for path in ast.literal_eval(node.value)]
     raise AssertionError("hatch_build.py names nothing")

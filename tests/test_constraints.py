@@ -13,7 +13,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from hatch_build import CompiledHook
+from tests.support.makefiles import MAKEFILES
+from tools.hatch_build import CompiledHook
 
 ROOT = Path(__file__).parents[1]
 CONSTRAINTS = (ROOT / "constraints.txt").read_text()
@@ -78,9 +79,9 @@ def test_the_file_has_only_exact_pins_and_no_urls() -> None:
 @pytest.mark.slow
 def test_pip_in_a_recipe_refuses_a_version_other_than_the_pinned_one(tmp_path: Path) -> None:
     checkout = tmp_path / "a checkout #1 100%"
-    checkout.mkdir()
-    for name in ("Makefile", "constraints.txt"):
-        shutil.copy(ROOT / name, checkout)
+    (checkout / "tools").mkdir(parents=True)
+    for name in (*MAKEFILES, "constraints.txt"):
+        shutil.copy(ROOT / name, checkout / name)
 
     done = run_recipe(f"'{sys.executable}' -m pip install --dry-run --no-index 'rich<1'", checkout)
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-import create_venv
-from create_venv import Python, Unusable, choose, discover, fastest, inspect, search_path
+from tools import create_venv
+from tools.create_venv import Python, Unusable, choose, discover, fastest, inspect, search_path
 
 ROOT = Path(__file__).parents[1]
 
@@ -187,4 +187,4 @@ def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_pa
 def test_make_and_make_fast_use_the_script(tmp_path: Path, target: str, flags: str) -> None:
     commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", target)
 
-    assert f"create_venv.py --python 'mine'{flags} {tmp_path}" in commands
+    assert f"tools/create_venv.py --python 'mine'{flags} {tmp_path}" in commands

@@ -12,7 +12,6 @@ from typing import Final
 
 import pytest
 
-import create_venv
 from bench import report
 from shardctrler.machine import GROUPS_MAX
 from shardkv import limits
@@ -25,6 +24,8 @@ from shardkv.protocol import commands
 from shardkv.server import session_expiry
 from shardkv.statemachine import idempotency
 from shardkv.version import __version__
+from tests.support.makefiles import makefile_text
+from tools import create_venv
 
 ROOT: Final = Path(__file__).parents[1]
 README: Final = " ".join((ROOT / "README.md").read_text().split())
@@ -136,12 +137,12 @@ def test_make_installs_only_into_the_venv() -> None:
     """Every `pip` in the Makefile belongs to the venv, and every `npm` installs locally."""
     installs = [
         line.strip()
-        for line in (ROOT / "Makefile").read_text().splitlines()
+        for line in makefile_text().splitlines()
         if re.search(r"\b(pip|npm) (install|ci)\b", line) and "##" not in line
     ]
 
     assert len(installs) >= 4, "they are found"
-    assert "\nFAST := $(VENV)/fast\n" in (ROOT / "Makefile").read_text()
+    assert "\nFAST := $(VENV)/fast\n" in makefile_text()
     for line in installs:
         command = re.sub(r"^[A-Z_]+=\S+ ", "", line)
         inside = command.startswith(

@@ -76,7 +76,7 @@ def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
 
     assert re.search(r"HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 \S+/pip install", build)
     assert "PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt" in build
-    assert {"constraints.txt", "hatch_build.py", "stubs"} <= copied == in_context
+    assert {"constraints.txt", "tools"} <= copied == in_context
     assert re.findall(r"apt-get install (?:--\S+ )*(.*?) \\", final) == ["libleveldb1d"]
 
 

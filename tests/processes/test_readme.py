@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from labs.cli.official import OFFICIAL
+from tests.support.makefiles import makefile_text
 from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, wait_for
 
 COMMAND_SECONDS_MAX = 60.0
@@ -124,7 +125,7 @@ def test_make_test_and_make_demo_targets_exist() -> None:
     words = [command.split() for command, _ in commands(section("Run the tests"))]
 
     assert words == [["make", "test"], ["make", "demo"]]
-    lines = (ROOT / "Makefile").read_text().splitlines()
+    lines = makefile_text().splitlines()
     assert not [line for line in lines if "$(MAKE)" in line], "a dry run would execute these lines"
     for command in words:
         subprocess.run(

@@ -1,8 +1,9 @@
 # The documentation site, which `make docs` builds with Zensical. docs/site_source.py assembles its input.
+# Zensical accepts only paths below this file, so that script copies it to build/. Paths are relative to the copy.
 site_name: shardkv
 site_description: A sharded, Raft-replicated key/value store in Python
-site_dir: build/docs
-docs_dir: build/docs-source
+site_dir: docs
+docs_dir: docs-source
 use_directory_urls: false
 
 theme:

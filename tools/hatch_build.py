@@ -206,12 +206,12 @@ class CompiledHook(BuildHookInterface[Any]):
             sys.exit("the compiled build does not support editable installs; omit --editable")
         self._directory = TemporaryDirectory(prefix="shardkv-build-")
         work, root = Path(self._directory.name), Path(self.root)
-        for package in ("raft", "labrpc", "shardctrler", "shardkv", "stubs"):
+        for package in ("raft", "labrpc", "shardctrler", "shardkv", "tools/stubs"):
             shutil.copytree(root / package, work / package)
         made = subprocess.run(  # noqa: S603  (trusted script, no shell)
             [sys.executable, "-c", BUILT, *COMPILED],
             cwd=work,
-            env={**os.environ, "MYPYPATH": "stubs"},
+            env={**os.environ, "MYPYPATH": "tools/stubs"},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

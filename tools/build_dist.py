@@ -23,7 +23,7 @@ from typing import Final
 
 from tests.support.ports import free_base_port
 
-ROOT: Final = Path(__file__).resolve().parent
+ROOT: Final = Path(__file__).resolve().parents[1]
 FILE_BYTES_MAX: Final = 2**20
 SDIST_BYTES_MAX: Final = 8 * 2**20
 CLUSTER_SECONDS_MAX: Final = 120
@@ -144,7 +144,7 @@ def check_installations(
     run(install(sdist, work / "sdist-env") / "python", "-I", "-c", CHECK_SDIST, cwd=work)
 
     server_bin = install(compiled, work / "compiled-env")
-    hook = source / "hatch_build.py"
+    hook = source / "tools" / "hatch_build.py"
     print(run(server_bin / "python", "-I", "-c", CHECK_COMPILED, hook, cwd=work), end="")
 
     client_bin = install(client, work / "client-env")

@@ -1,0 +1,1 @@
+"""Scripts that install, compile and package shardkv. They are not part of the wheel."""
