@@ -25,3 +25,6 @@ export class NewsReader {
     })
   }
 }
+
+/** The most recent batch of changed keys. */
+export type Heard = { keys: ReadonlySet<string>; number: number }

@@ -6,6 +6,7 @@ import { whoami } from '../api/login'
 import { watch } from '../api/watch'
 import { bytesOf, complaint, escaped, unescaped } from '../model/bytes'
 import { plural } from '../model/format'
+import type { Heard } from '../model/news'
 import { narrowed, readablePrefixes } from '../model/permissions'
 import { shardOf } from '../model/routing'
 import { EVERYTHING, isValid, parentOf } from '../model/selection'
@@ -203,9 +204,6 @@ function Browser({ readable }: { readable: readonly string[] }) {
     </div>
   )
 }
-
-/** The most recent batch of changed keys. */
-export type Heard = { keys: ReadonlySet<string>; number: number }
 
 type ListProps = { page: keys.Page; shown: Open; heard: ReadonlySet<string>; enter: (prefix: string) => void }
 
