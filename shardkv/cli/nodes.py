@@ -168,7 +168,8 @@ processes_option = click.option(
 base_port_option = click.option(
     "--base-port",
     type=BoundedInt(1024, 65000),
-    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
+    help="First port of the first node. A node uses its first port for clients, +1 for peers, "
+    "+2 for HTTP, and +4 and +5 for direct connections. Nodes are "
     f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
 )
 

@@ -81,7 +81,8 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     OLD may be dead. One group at a time, NEW is added as a learner and, once it has caught up,
     swapped for OLD in a single joint consensus change, so the group never depends on an additional
     node. The command fails without changing anything if it would leave a group without a live
-    majority. If NEW has not registered yet, the command waits for it until the timeout.
+    majority. If NEW has not registered yet, the command waits up to 5 seconds for it, or up to
+    --timeout if you give that option.
 
     OLD and NEW can be the same node if it restarted under the same name without its data. It then
     gets new replicas in place of those that it lost.
