@@ -15,7 +15,7 @@ from typing import Final
 
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Commit, Op
 from shardkv.protocol.files import is_head
-from shardkv.statemachine import store_machine
+from shardkv.statemachine import execution
 from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]
@@ -82,7 +82,7 @@ def expected_result(
 
 def _value_limit() -> int:
     """Return the current value size limit, which some runs lower (`knobs.py`)."""
-    longest: int = vars(store_machine)["VALUE_BYTES_MAX"]
+    longest: int = vars(execution)["VALUE_BYTES_MAX"]
     return longest
 
 

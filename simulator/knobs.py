@@ -15,7 +15,7 @@ import shardkv.migration.driver
 import shardkv.server.session_expiry
 import shardkv.server.transfer_source
 import shardkv.server.transfer_throttle
-import shardkv.statemachine.store_machine
+import shardkv.statemachine.execution
 from raft.core.config import KIB, MIB, RaftConfig
 from raft.host.host import CompactionConfig
 from shardkv.limits import (
@@ -123,7 +123,7 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
         (vars(shardkv.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),
-        (vars(shardkv.statemachine.store_machine), "VALUE_BYTES_MAX", knobs.value_bytes_max),
+        (vars(shardkv.statemachine.execution), "VALUE_BYTES_MAX", knobs.value_bytes_max),
         (vars(shardkv.server.session_expiry), "SESSION_IDLE_SECONDS", knobs.session_idle_seconds),
         (
             vars(shardkv.server.session_expiry),

@@ -14,7 +14,7 @@ The checker knows the storage format of these records, but none of the code that
 
 import asyncio
 from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +24,13 @@ from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.errors import NotOneShard, OutcomeUnknown, Unavailable, VersionMismatch
+from shardkv.errors import (
+    InvalidArgument,
+    NotOneShard,
+    OutcomeUnknown,
+    Unavailable,
+    VersionMismatch,
+)
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     At,
@@ -39,6 +45,7 @@ from shardkv.protocol.commands import (
 from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
 from shardkv.statemachine.rows import copy_prefix, end_of_copy
 from shardkv.statemachine.shard import HeldShard
+from shardkv.statemachine.store_machine import ShardCommand
 from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
 from simulator.cluster import SimCluster, SimNode
 from simulator.observer import InvariantBroken, Observer
@@ -226,22 +233,36 @@ class TtlMachine(WatchedMachine):
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
         place = (index, self._at + 1 if index == self._entry else 0)
         self._first, self._timestamp = self.checker.is_first(self.gid, place), None
+        with suppress(InvalidArgument):  # the machine rejects such a command
+            decoded = self._decode(command) if isinstance(command, bytes) else command
+            self._timestamp = decoded if isinstance(decoded, At) else None
         return super().apply(index, command, rows)
 
-    def _apply_times(self, at: At, rows: Rows) -> Any:
-        self._timestamp = at
-        return super()._apply_times(at, rows)
+    def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:
+        match command:
+            case Commit():
+                return self._commit(held, command, rows)
+            case Prepare():
+                return self._prepare(held, command, rows)
+            case Finish():
+                return self._finish(held, command, rows)
+            case RenewTtls():
+                return self._renew_ttls(held, command, rows)
+            case Expire():
+                return self._expire(held, command, rows)
+            case _:
+                return super()._apply_to_shard(held, command, rows)
 
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         writes = [
-            (self._shards[part.shard], write)
+            (self.shards[part.shard], write)
             for part in command.parts
             for write in part.writes
             if write.ttl_ms is not None
         ]
         before = [rows.get(held.prefix + b"l" + write.key) for held, write in writes]
         versions = [_version(rows, held, write.key) for held, write in writes]
-        answer = super()._commit(home, command, rows)
+        answer = super()._apply_to_shard(home, command, rows)
         if self._first and self._timestamp is not None and answer.code is Code.OK:
             for (held, write), life, old in zip(writes, before, versions, strict=True):
                 if rows.get(held.prefix + b"l" + write.key) != life:  # otherwise it was a duplicate
@@ -256,7 +277,7 @@ class TtlMachine(WatchedMachine):
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         made = self.parts_prepared
-        answer = super()._prepare(held, command, rows)
+        answer = super()._apply_to_shard(held, command, rows)
         if self._first and self._timestamp is not None and self.parts_prepared > made:
             versions = dict(versions_of(command.writes, answer.facts))
             lives = [(one.key, versions[one.key], one.ttl_ms) for one in command.writes]
@@ -265,7 +286,7 @@ class TtlMachine(WatchedMachine):
         return answer
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
-        answer = super()._finish(held, command, rows)
+        answer = super()._apply_to_shard(held, command, rows)
         if self._first and answer in (DONE, LOCKED):
             pending = held.txns.write_locks if answer == LOCKED else ()
             self.checker.on_finish(
@@ -276,7 +297,7 @@ class TtlMachine(WatchedMachine):
     def _renew_ttls(self, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
         lives = [held.prefix + b"l" + key for key, _ in command.keys]
         before = [rows.get(row_key) for row_key in lives]
-        answer = super()._renew_ttls(held, command, rows)
+        answer = super()._apply_to_shard(held, command, rows)
         if self._first and (answer.code is Code.OK or answer == LOCKED):
             assert self._timestamp is not None, "a renewal must carry a timestamp"
             ttls = command.ttls or (None,) * len(command.keys)
@@ -302,7 +323,7 @@ class TtlMachine(WatchedMachine):
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
         before = versions_with_ttl(rows, held.prefix)
-        answer = super()._expire(held, command, rows)
+        answer = super()._apply_to_shard(held, command, rows)
         if self._first:
             for key, version in before.items():
                 if version and not _version(rows, held, key):

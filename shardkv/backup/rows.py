@@ -44,7 +44,7 @@ from shardkv.statemachine.rows import (
     parse_copy_key,
     record_shard,
 )
-from shardkv.statemachine.two_phase_commit import PARTS
+from shardkv.statemachine.transaction_table import PARTS
 from shardkv.types import Generation
 
 _PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), Generation(0)))

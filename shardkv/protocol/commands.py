@@ -491,7 +491,7 @@ class Forget(NamedTuple):
 class At(NamedTuple):
     """A wrapper that adds shard clock times to a command that sets or renews TTLs.
 
-    The leader wraps the command before proposing it (`statemachine/store_machine.py`).
+    The leader wraps the command before proposing it (`statemachine/ttl_commands.py`).
     """
 
     times: tuple[tuple[ShardId, int], ...]

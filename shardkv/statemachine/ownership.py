@@ -115,20 +115,36 @@ class OwnedShards:
         nshards: The number of shards in the cluster, in [1, 16384]. It is fixed at bootstrap.
         window: The maximum number of unacknowledged requests per session.
         sessions_max: The maximum number of sessions per shard.
+        idempotency_keys_max: The maximum number of idempotency keys per shard.
     """
 
-    def __init__(self, gid: GroupId, nshards: int, *, window: int, sessions_max: int) -> None:
+    def __init__(
+        self,
+        gid: GroupId,
+        nshards: int,
+        *,
+        window: int,
+        sessions_max: int,
+        idempotency_keys_max: int,
+    ) -> None:
         if gid == NO_GROUP:
             raise ValueError("gid 0 is reserved for the controller, which owns no shards")
         if not 1 <= nshards <= SLOTS:
             raise ValueError(f"shards must be between 1 and {SLOTS}, not {nshards}")
         self.gid = gid
         self.nshards = nshards
-        self._window = window
+        self.window = window
         self._sessions_max = sessions_max
+        self.idempotency_keys_max = idempotency_keys_max
         self._uuid: GroupUuid | None = None
         self.chunks_staged = 0
         """The number of chunks that this object has staged. It is not replicated state."""
+        self.parts_prepared = 0
+        """The number of transaction parts prepared here since the process started.
+
+        While this counter and the leader are unchanged, no cross-group transaction has started in
+        this group (`backup/staggered.py`).
+        """
         self._clear()
 
     @property
@@ -155,7 +171,7 @@ class OwnedShards:
         self.level = LEVEL_MIN
         """The feature level: the newest command format accepted. It never decreases."""
         self.is_named = True  # whether the configuration names this group's UUID
-        self._shards = [self._new_shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
+        self.shards = [self._new_shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
         self._migrating: dict[ShardId, None] = {}
         # Maps each garbage prefix to the first key that may still exist under it. Scanning from the
         # start of the prefix each time would step over the tombstones of all rows deleted so far.
@@ -186,21 +202,21 @@ class OwnedShards:
             self.is_named = self._uuid in (None, info.uuid)
         else:
             self.is_named = self._uuid is None or all(
-                held.record.phase is Phase.ABSENT for held in self._shards
+                held.record.phase is Phase.ABSENT for held in self.shards
             )
-        for held in self._shards:
+        for held in self.shards:
             held.is_named = self.is_named
             held.update_fast_paths()
 
     @property
     def status(self) -> OwnershipStatus:
         """A snapshot of the cached ownership state, built in O(nshards) time."""
-        return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self._shards))
+        return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self.shards))
 
     @property
     def migrating(self) -> tuple[tuple[ShardId, ShardRecord], ...]:
         """The incoming and outgoing shards, ordered by shard ID."""
-        return tuple((shard, self._shards[shard].record) for shard in sorted(self._migrating))
+        return tuple((shard, self.shards[shard].record) for shard in sorted(self._migrating))
 
     @property
     def migrating_count(self) -> int:
@@ -208,17 +224,17 @@ class OwnedShards:
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether this group serves client requests for the shard."""
-        return self._is_served(self._shards[shard])
+        return self._is_served(self.shards[shard])
 
     def can_fast_admit(self, shard: ShardId) -> bool:
         """Return whether a write to the shard can be admitted without further checks."""
-        held = self._shards[shard]
+        held = self.shards[shard]
         return held.can_fast_write and held.is_named
 
     def check_ownership(self, shard: ShardId) -> Answer | None:
         """Return the rejection for a shard that this group does not serve, or None if it does."""
-        held = self._shards[shard]
-        return None if held.serves and self.is_named else self._not_served(held)
+        held = self.shards[shard]
+        return None if held.serves and self.is_named else self.not_served(held)
 
     def with_owner_hint(self, answer: Answer, shard: ShardId) -> Answer:
         """Add the shard's last known owner to a `WRONG_GROUP` result as a redirect hint.
@@ -234,20 +250,25 @@ class OwnedShards:
         """Return whether the shard is served here. See `set_uuid` for the `is_named` condition."""
         return held.serves and self.is_named
 
-    def _not_served(self, held: HeldShard) -> Answer:
+    def not_served(self, held: HeldShard) -> Answer:
+        """Return the rejection for a shard that is known not to be served here."""
         if held.record.phase is Phase.ARRIVING:
             return Answer(Code.NOT_READY, (self.config_number, held.record.peer))
         return Answer(Code.WRONG_GROUP, (self.config_number,))
 
+    def track_changes(self, held: HeldShard, rows: Rows) -> Rows:
+        """Return `rows`, with change tracking if the shard is being transferred (safeguard H01)."""
+        return rows if held.changes is None else held.changes.track(rows, self._index)
+
     def record(self, shard: ShardId) -> ShardRecord:
-        return self._shards[shard].record
+        return self.shards[shard].record
 
     def epoch(self, shard: ShardId) -> int:
         """Return the epoch by which causal tokens distinguish the logs that held the shard.
 
         See `shardkv/protocol/causal_tokens.py`.
         """
-        held = self._shards[shard]
+        held = self.shards[shard]
         return max(2 * held.record.taken_in + 1, 2 * held.epoch_number)
 
     def has_taken_over(self, shard: ShardId, number: ConfigNumber) -> bool:
@@ -257,7 +278,7 @@ class OwnedShards:
         (S8). The result stays true after the shard has moved on. Call this only on applied state,
         which is known to be committed.
         """
-        return 0 <= shard < self.nshards and self._shards[shard].record.taken_in >= number > 0
+        return 0 <= shard < self.nshards and self.shards[shard].record.taken_in >= number > 0
 
     # Configurations
 
@@ -280,7 +301,7 @@ class OwnedShards:
         if self._changes_uuid(config):
             self._skip_all_lost_ids(config.number, rows)
         for shard, owner in enumerate(config.shards):
-            held, previous = self._shards[shard], config.previous[shard]
+            held, previous = self.shards[shard], config.previous[shard]
             record = held.record
             if record.number > config.number:
                 continue  # a later configuration already set it (`transitions.abandon`)
@@ -292,7 +313,7 @@ class OwnedShards:
         self.config = config
         self._update_is_named()
         self._split_change_budget()
-        for held in self._shards:
+        for held in self.shards:
             if held.update_serving(config.number) and held.ttls.has_clock:
                 self.clocks_loaded[held.id] = None  # the shard was waiting for this configuration
         rows.put(CONFIG_KEY, encode_config_row(command.config, self.level))
@@ -337,7 +358,7 @@ class OwnedShards:
 
         If the group is leaving the cluster, all of its shards are outgoing at once.
         """
-        logs = [held.changes for held in self._shards if held.changes is not None]
+        logs = [held.changes for held in self.shards if held.changes is not None]
         for changes in logs:
             changes.bytes_max = LATEST_BYTES_MAX // len(logs)
 
@@ -354,7 +375,7 @@ class OwnedShards:
                 continue
             previous, lost = config.previous[shard], shard in config.lost
             after = transitions.abandon(record, self.gid, previous, lost, config.number, index)
-            held = self._set_record(self._shards[shard], after, rows)
+            held = self._set_record(self.shards[shard], after, rows)
             if is_incoming:
                 self._init_lost_shard(held, config.number, rows)
             elif after.phase is Phase.PARKED:  # it was frozen, so the lost group may have served it
@@ -373,7 +394,7 @@ class OwnedShards:
 
         No shard is migrating at this point, so the writes need no change rows.
         """
-        for held in self._shards:
+        for held in self.shards:
             if held.record.phase is not Phase.ABSENT:
                 self._skip_lost_ids(held, number, rows)
 
@@ -409,7 +430,7 @@ class OwnedShards:
         return all(
             (held.record.phase is Phase.ABSENT) == (previous != self.gid)
             or held.record.number > config.number
-            for held, previous in zip(self._shards, config.previous, strict=True)
+            for held, previous in zip(self.shards, config.previous, strict=True)
         )
 
     # Migration steps
@@ -449,7 +470,7 @@ class OwnedShards:
         _, shard, number, copy_id, *_ = request
         if not 0 <= shard < self.nshards:
             return _BAD_COMMAND
-        held = self._shards[shard]
+        held = self.shards[shard]
         record = held.record
         dropped = record.phase is Phase.ABSENT and record.number == number > 0
         if number < record.number or dropped:
@@ -473,12 +494,12 @@ class OwnedShards:
 
     def row_range(self, shard: ShardId) -> tuple[bytes, bytes]:
         """Return the key range `[lo, hi)` of the shard's rows in this group."""
-        prefix = self._shards[shard].prefix
+        prefix = self.shards[shard].prefix
         return prefix, end_of_copy(prefix)
 
     def change_count(self, shard: ShardId) -> int:
         """Return the number of change rows of an outgoing shard, or 0 for any other shard."""
-        changes = self._shards[shard].changes
+        changes = self.shards[shard].changes
         return 0 if changes is None else changes.count
 
     def _stage_chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
@@ -562,7 +583,7 @@ class OwnedShards:
             if prefix not in live_prefixes(held.id, after):
                 self._garbage_cursors[prefix] = prefix
         if after.generation != before.generation:
-            self._shards[held.id] = held = self._new_shard(held.id, after)
+            self.shards[held.id] = held = self._new_shard(held.id, after)
         else:
             held.record = after
         is_new_transfer = after.copy_id != before.copy_id
@@ -596,12 +617,12 @@ class OwnedShards:
             shard = record_shard(key)
             assert shard < self.nshards, (shard, self.nshards)
             held = self._new_shard(shard, decode_record(key, data))
-            self._shards[shard] = held
+            self.shards[shard] = held
             self._refresh_shard(held, rows)
             held.check_versions_row(rows)
         self._update_is_named()
         self._split_change_budget()
-        alive = [prefix for held in self._shards for prefix in live_prefixes(held.id, held.record)]
+        alive = [prefix for held in self.shards for prefix in live_prefixes(held.id, held.record)]
         garbage = find_garbage(rows, dict.fromkeys(alive))
         self._garbage_cursors = {prefix: prefix for prefix in garbage}
 
@@ -617,7 +638,7 @@ class OwnedShards:
     def _new_shard(self, shard: ShardId, record: ShardRecord) -> HeldShard:
         sessions = SessionTable(
             copy_prefix(shard, record.generation) + SESSIONS,
-            window=self._window,
+            window=self.window,
             sessions_max=self._sessions_max,
         )
         held = HeldShard(shard, record, sessions)
@@ -637,7 +658,7 @@ class OwnedShards:
         size = 0
         while self._garbage_cursors and len(deletes) < rows_max and size < GARBAGE_BYTES_MAX:
             prefix = next(iter(self._garbage_cursors))
-            held = self._shards[parse_copy_key(prefix)[0]]
+            held = self.shards[parse_copy_key(prefix)[0]]
             assert prefix not in live_prefixes(held.id, held.record), held.record
             for key, value in rows.range(self._garbage_cursors[prefix], end_of_copy(prefix)):
                 if len(deletes) == rows_max or size >= GARBAGE_BYTES_MAX:

@@ -15,7 +15,7 @@ key (below group and install number)      value
                                           their count in `k` (`idempotency.py`)
 `s` u16 shard, u64 generation, `p` ...    prepared parts of transactions that other shards
                                           coordinate; this shard's commit records are in `o` ...
-                                          (`two_phase_commit.py`)
+                                          (`transaction_table.py`)
 `s` u16 shard, u64 generation, `l` ...    TTL entries; the expiry index is in `x` ... and the
                                           shard's clock in `e` (`ttl.py`)
 `s` u16 shard, u64 generation, `g`        the prefixes whose keys are tracked for hinted writes;

@@ -56,8 +56,8 @@ from shardkv.statemachine.rows import (
     end_of_copy,
     parse_copy_key,
 )
+from shardkv.statemachine.transaction_table import TransactionTable
 from shardkv.statemachine.ttl import TtlTable
-from shardkv.statemachine.two_phase_commit import TransactionTable
 from shardkv.types import NO_GENERATION, CopyId, Generation
 
 OUTGOING_PHASES: Final = (Phase.MOVING, Phase.LEAVING)

@@ -1,4 +1,4 @@
-"""Two-phase commit across groups: prepared parts, key locks and commit records.
+"""Two-phase commit across groups: the commands of the home shard and of the participants.
 
 Suppose that a client transfers 5 from key `a` to key `b`, and the keys belong to different groups.
 One of the shards, the *home shard* (coordinator), records the decision:
@@ -57,318 +57,262 @@ READ (key was checked)     allowed    waits          allowed              reject
 WRITE (write is pending)   waits      waits          rejected             rejected
 =========================  =========  =============  ===================  ===================
 
-The rows are stored under the shard's prefix and migrate with it. Each row takes the lowest free
-slot, so that deleted rows do not build up a long range of tombstones:
-
-===============  ===================================================================================
-`p` u16 slot     a prepared part: format, transaction ID, the session's floor in the home shard, the
-                 checked keys, and [operation, key, value, version, ttl, due] for each write. The
-                 format is 2 for a piece, which requires feature level 6, and otherwise 1
-`o` u16 slot     a commit record: format, transaction ID, the participant shards
-===============  ===================================================================================
+A transaction within one group is a `Commit` without participants (`transactions.py`).
+`transaction_table.py` stores the prepared parts, locks and commit records.
 """
 
-from bisect import insort
-from collections.abc import Callable, Iterable
-from struct import Struct
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, cast
 
-import msgpack
+from raft.disk.overlay import Overlay
+from raft.host.sessions import Recorded, Verdict
+from raft.ports import Rows
+from shardctrler.machine import SESSIONS_SKIPPED
+from shardkv.protocol import two_phase_codec
+from shardkv.protocol.command_codec import decode_answer
+from shardkv.protocol.commands import (
+    KEEP_TTL_MS,
+    Addition,
+    BatchWrite,
+    Commit,
+    Finish,
+    Forget,
+    Op,
+    Part,
+    Prepare,
+    PreparedId,
+    Settle,
+)
+from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
+from shardkv.protocol.ttl_codec import oldest_format
+from shardkv.statemachine import execution, transactions
+from shardkv.statemachine.ownership import OwnedShards
+from shardkv.statemachine.rows import (
+    ROW_OVERHEAD_BYTES,
+    encode_row,
+)
+from shardkv.statemachine.shard import HeldShard
+from shardkv.statemachine.transaction_table import KEEP_TTL, PreparedPart, PreparedWrite
+from shardkv.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
+from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
 
-from raft.ports import Reader, Rows
-from shardctrler.types import ShardId
-from shardkv.limits import OUTCOMES_MAX, PARTS_MAX
-from shardkv.protocol.commands import Addition, BatchWrite, Check, Op, TransactionId
-from shardkv.statemachine.rows import RowDamaged
-from shardkv.types import SessionId
-
-_COMMIT_RECORDS: Final = b"o"
-PARTS: Final = b"p"
-_END: Final = b"q"
-_SLOT: Final = Struct(">H")
-_FORMAT: Final = 1
-_PIECE_FORMAT: Final = 2
-CACHED_BYTES_MAX: Final = 1024
-"""Maximum total size of the keys and values of a part that is cached in memory."""
-CACHED_KEYS_MAX: Final = 32
-"""Maximum number of keys in a cached part. Each takes far more memory than a short key's bytes."""
-_pack: Final[Callable[[Any], bytes]] = msgpack.Packer().pack
-
-
-KEEP_TTL: Final = -1
-"""The `ttl` of a write that keeps the key's existing deadline. Requires feature level 4."""
-
-
-class PreparedWrite(NamedTuple):
-    """A pending write with its assigned version. An addition has been converted to a put."""
-
-    op: Op
-    key: bytes
-    value: bytes
-    version: int
-    ttl: int = 0
-    """The TTL in milliseconds, 0 for no TTL, or `KEEP_TTL` to keep the existing deadline."""
-    due: int = 0
-    """The earliest deadline on the shard's clock: the time of the `Prepare` plus the TTL."""
+_LOCK_CONFLICT: Final = Answer(Code.TAKEN)
+_OK: Final = Code.OK  # looking up an enum member takes 60 ns
+_PUT: Final = Op.PUT
 
 
-class PreparedPart(NamedTuple):
-    """A participant's prepared share of a transaction.
+# The home shard (coordinator)
 
-    It is also a `raft.ports.LazyRow`, because a part is usually finished before its row has to be
-    written to the database.
+
+def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
+    """Apply a transaction atomically and at most once, and record the decision."""
+    if machine.level < two_phase_codec.FORMAT and machine.level < commit_format(command):
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    if not command.parts and machine.level < LARGE_FORMAT:
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    tracked = machine.track_changes(home, rows)
+    identity, participants = command.id, command.participants
+    if participants and participants[-1] >= machine.nshards:
+        return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
+    outcome = home.sessions.check(tracked, command.session, command.seq, command.floor, identity)
+    if isinstance(outcome, Recorded):
+        return execution.replay_result(home, command, outcome, tracked)
+    if outcome is not Verdict.FRESH:
+        return execution.session_rejection(machine, outcome)
+    if participants and _predates_recovery(home, command.session, tracked):
+        return Answer(Code.SESSION_EXPIRED)
+    for part in command.parts:
+        if part.shard >= machine.nshards or not machine.shards[part.shard].serves:
+            return Answer(Code.ELSEWHERE, (part.shard,))
+    if has_lock_conflict(machine, command.parts):
+        if not participants:
+            return LOCKED
+        answer = _LOCK_CONFLICT
+    elif participants and not home.txns.can_record_commit:
+        answer = _LOCK_CONFLICT
+    elif command.once is None:
+        answer = transactions.transact(machine, command.parts, rows)
+    else:
+        answer = transactions.transact_idempotent(machine, home, command, rows)
+        if answer.code is Code.NAMES_FULL:
+            return answer
+    if participants and answer.code is _OK:
+        home.txns.record_commit(tracked, identity, participants)
+    execution.record_result(home, command, identity, answer, tracked)
+    return answer
+
+
+def has_lock_conflict(machine: OwnedShards, parts: Sequence[Part]) -> bool:
+    for shard, checks, writes in parts:
+        txns = machine.shards[shard].txns
+        if txns.parts and txns.has_conflict(checks, writes):
+            return True
+    return False
+
+
+def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
+    """Return whether a recovery may have lost results recorded for this session.
+
+    See property 6 in the module docstring.
     """
-
-    id: TransactionId
-    home_floor: int
-    checked: tuple[bytes, ...]
-    writes: tuple[PreparedWrite, ...]
-    is_piece: bool = False
-
-    def encode(self) -> bytes:
-        return encode_part(self)
+    return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
 
-class TransactionTable:
-    """The prepared parts, commit records and key locks of one shard copy.
+def settle(machine: OwnedShards, home: HeldShard, command: Settle, rows: Rows) -> Answer:
+    """Return a transaction's outcome, and abort the transaction if it is still undecided.
 
-    The in-memory state mirrors the rows while the shard is served.
+    OK with 1 means committed. OK with 0 means aborted, and no later `Commit` can change that.
+    GONE means that the session no longer knows the sequence number: the transaction cannot
+    commit now, and if a part is still prepared, it never did.
     """
-
-    __slots__ = (
-        "_cached_parts",
-        "_commit_slots",
-        "_part_slots",
-        "_prefix",
-        "_read_locks",
-        "commit_records",
-        "parts",
-        "pieces",
-        "with_ttl",
-        "write_locks",
-    )
-
-    def __init__(self, prefix: bytes) -> None:
-        self._prefix = prefix
-        self._clear()
-
-    def _clear(self) -> None:
-        self.parts: dict[TransactionId, int] = {}
-        """The prepared transactions, each with the floor of its session in the home shard."""
-        self.pieces: dict[TransactionId, list[tuple[bytes, int]]] = {}
-        """The prepared large transactions, with the smallest key and the slot of each piece."""
-        self.with_ttl: set[TransactionId] = set()
-        """The prepared transactions that set a TTL on some key."""
-        self._cached_parts: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
-        self.commit_records: dict[TransactionId, tuple[ShardId, ...]] = {}
-        """The commit records, each with its participant shards."""
-        self.write_locks: dict[bytes, None] = {}
-        """The write-locked keys."""
-        self._read_locks: dict[bytes, int] = {}  # key -> number of parts that read-lock it
-        self._part_slots = _SlotAllocator()
-        self._commit_slots = _SlotAllocator()
-
-    def load(self, rows: Reader) -> None:
-        """Rebuild the table from the rows when the group starts serving the shard.
-
-        Raises:
-            RowDamaged: A row is malformed.
-        """
-        self._clear()
-        for key, row in rows.range(self._prefix + _COMMIT_RECORDS, self._prefix + _END):
-            kind = key[len(self._prefix) : len(self._prefix) + 1]
-            slot = _SLOT.unpack(key[len(self._prefix) + 1 :])[0]
-            if kind == PARTS:
-                part = decode_part(key, row)
-                if part.is_piece:
-                    self._part_slots.used.add(slot)
-                    self._add_piece(part, slot)
-                else:
-                    self._part_slots.assign(part.id, slot)
-                self._lock(part)
-            else:
-                id_, participants = decode_commit_record(key, row)
-                self._commit_slots.assign(id_, slot)
-                self.commit_records[id_] = participants
-
-    # Locks
-
-    def is_locked(self, key: bytes) -> bool:
-        """Return whether the key is locked, so that a write to it must wait."""
-        return key in self.write_locks or key in self._read_locks
-
-    def has_conflict(
-        self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]
-    ) -> bool:
-        """Return whether a transaction's checks or writes conflict with the locks held here."""
-        if not self.parts:
-            return False
-        written, checked = self.write_locks, self._read_locks
-        return bool(
-            [check for check in checks if check.key in written]
-            or [write for write in writes if write.key in written or write.key in checked]
-        )
-
-    def _lock(self, part: PreparedPart) -> None:
-        self.parts[part.id] = part.home_floor
-        for write in part.writes:
-            self.write_locks[write.key] = None
-            if write.ttl > 0:
-                self.with_ttl.add(part.id)
-        for key in part.checked:
-            self._read_locks[key] = self._read_locks.get(key, 0) + 1
-
-    # Prepared parts
-
-    def can_add_part(self, id_: TransactionId, is_piece: bool) -> bool:
-        """Return whether the shard can hold another part. Only pieces may share an ID."""
-        if id_ in self.parts and not (is_piece and id_ in self.pieces):
-            return False
-        return len(self._part_slots.used) < PARTS_MAX
-
-    def add_part(self, rows: Rows, part: PreparedPart) -> None:
-        """Store a part and lock its keys. The caller must have checked for lock conflicts."""
-        if part.is_piece:
-            slot = self._part_slots.allocate_any()
-            self._add_piece(part, slot)
-        else:
-            slot = self._part_slots.allocate(part.id)
-        key = self._prefix + PARTS + _SLOT.pack(slot)
-        if not part.is_piece and _is_small(part):
-            self._cached_parts[part.id] = part
-            rows.put_lazy(key, part)
-        else:
-            rows.put(key, encode_part(part))
-        self._lock(part)
-
-    def _add_piece(self, piece: PreparedPart, slot: int) -> None:
-        smallest = min([*piece.checked, *[write.key for write in piece.writes]])
-        insort(self.pieces.setdefault(piece.id, []), (smallest, slot))
-
-    def pop_part(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
-        """Remove a transaction's part or next piece, unlock its keys, and return it or None."""
-        if id_ not in self.parts:
-            return None
-        pieces = self.pieces.get(id_) if self.pieces else None
-        slot = self._part_slots.release(pieces.pop(0)[1]) if pieces else self._part_slots.free(id_)
-        key = self._prefix + PARTS + _SLOT.pack(slot)
-        part = self._cached_parts.pop(id_, None) or decode_part(key, rows.get(key) or b"")
-        rows.delete(key)
-        if not pieces:
-            del self.parts[id_]
-            self.with_ttl.discard(id_)
-            if pieces is not None:
-                del self.pieces[id_]
-        for write in part.writes:
-            self.write_locks.pop(write.key, None)
-        for checked in part.checked:
-            self._read_locks[checked] -= 1
-            if not self._read_locks[checked]:
-                del self._read_locks[checked]
-        return part
-
-    # Commit records
-
-    @property
-    def can_record_commit(self) -> bool:
-        """Whether the shard can store another commit record."""
-        return len(self.commit_records) < OUTCOMES_MAX
-
-    def record_commit(
-        self, rows: Rows, id_: TransactionId, participants: tuple[ShardId, ...]
-    ) -> None:
-        """Store the commit record of a transaction that is prepared in `participants`."""
-        slot = self._commit_slots.allocate(id_)
-        key = self._prefix + _COMMIT_RECORDS + _SLOT.pack(slot)
-        rows.put(key, encode_commit_record(id_, participants))
-        self.commit_records[id_] = participants
-
-    def forget_commit(self, rows: Rows, id_: TransactionId) -> None:
-        """Delete a commit record, if it exists, after every participant has finished."""
-        if self.commit_records.pop(id_, None) is not None:
-            rows.delete(self._prefix + _COMMIT_RECORDS + _SLOT.pack(self._commit_slots.free(id_)))
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    if command.id in home.txns.commit_records:
+        return Answer(_OK, (1,))
+    rows = machine.track_changes(home, rows)
+    _, session, seq, floor = command
+    identity = command.id
+    outcome = home.sessions.check(rows, session, seq, floor, identity)
+    if isinstance(outcome, Recorded):
+        return Answer(_OK, (int(decode_answer(outcome.result).code is _OK),))
+    if outcome is Verdict.OVER_WINDOW:  # unreachable for a prepared part; see `prepare`
+        return execution.session_rejection(machine, outcome)
+    if outcome is not Verdict.FRESH or _predates_recovery(home, session, rows):
+        return Answer(Code.GONE)
+    home.sessions.record(rows, session, seq, floor, identity, Answer(Code.SETTLED))
+    return Answer(_OK, (0,))
 
 
-class _SlotAllocator:
-    """Assigns each transaction the lowest free slot, identically on every replica."""
-
-    __slots__ = ("_by_txn", "_lowest_free", "used")
-
-    def __init__(self) -> None:
-        self._by_txn: dict[TransactionId, int] = {}
-        self.used: set[int] = set()
-        self._lowest_free = 0  # no slot below it is free
-
-    def assign(self, id_: TransactionId, slot: int) -> None:
-        self._by_txn[id_] = slot
-        self.used.add(slot)
-
-    def allocate(self, id_: TransactionId) -> int:
-        slot = self._by_txn[id_] = self.allocate_any()
-        return slot
-
-    def allocate_any(self) -> int:
-        """Take a slot that the caller keeps track of and passes to `release`."""
-        while self._lowest_free in self.used:
-            self._lowest_free += 1
-        self.used.add(self._lowest_free)
-        return self._lowest_free
-
-    def free(self, id_: TransactionId) -> int:
-        return self.release(self._by_txn.pop(id_))
-
-    def release(self, slot: int) -> int:
-        self.used.remove(slot)
-        self._lowest_free = min(self._lowest_free, slot)
-        return slot
+def forget(machine: OwnedShards, home: HeldShard, command: Forget, rows: Rows) -> Answer:
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    rows = machine.track_changes(home, rows)
+    for id_ in command.ids:
+        home.txns.forget_commit(rows, id_)
+    return DONE
 
 
-def _is_small(part: PreparedPart) -> bool:
-    """Return whether a part is small enough to cache. A shard holds up to `PARTS_MAX`."""
-    if len(part.checked) + len(part.writes) > CACHED_KEYS_MAX:
-        return False
-    left = CACHED_BYTES_MAX
-    for key in part.checked:
-        left -= len(key)
-    for write in part.writes:
-        left -= len(write.key) + len(write.value)
-    return left >= 0
+# The participants
 
 
-def encode_part(part: PreparedPart) -> bytes:
-    return msgpack.packb((_PIECE_FORMAT if part.is_piece else _FORMAT, *part[:-1]))
+def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    """Check and lock the keys and store the pending writes, or reject the part permanently."""
+    needed = oldest_format(command) if command.is_piece else two_phase_codec.FORMAT
+    if machine.level < needed:
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    id_ = command.id
+    if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
+        return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
+    if not held.serves:
+        return machine.not_served(held)
+    rows = machine.track_changes(held, rows)
+    identity = PreparedId(command.id)
+    outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
+    if isinstance(outcome, Recorded):
+        return execution.replay_result(held, command, outcome, rows)
+    if outcome is not Verdict.FRESH:
+        return execution.session_rejection(machine, outcome)
+    if _predates_recovery(held, command.session, rows):
+        return Answer(Code.SESSION_EXPIRED)
+    answer = _prepare_part(machine, held, command, rows)
+    execution.record_result(held, command, identity, answer, rows)
+    return answer
 
 
-def decode_part(key: bytes, row: bytes) -> PreparedPart:
-    version, id_, home_floor, checked, writes = _unpack_fields(key, row, 4, _PIECE_FORMAT)
-    prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    is_piece = version != _FORMAT
-    return PreparedPart(_decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece)
+def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    """Validate and store a prepared part. The result's facts are as for a `Commit`."""
+    txns, id_, writes = held.txns, command.id, command.writes
+    is_piece = command.is_piece
+    if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
+        return _LOCK_CONFLICT
+    failed_check = transactions.first_failed_check(rows, held.data_prefix, command.checks)
+    if failed_check is not None:
+        return Answer(Code.CHECK_FAILED, failed_check)
+    highest = held.highest, held.highest_deleted
+    facts: list[int] = []
+    prepared: list[PreparedWrite] = []
+    if transactions.are_puts(writes):  # these cannot fail, so no trial run is needed
+        for put in cast(transactions.Puts, writes):
+            held.highest += 1
+            facts.append(held.highest)
+            prepared.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
+    else:
+        overlay = Overlay(rows)
+        for at, write in enumerate(writes):
+            code, new = transactions.try_write(machine, held, write, overlay)
+            if code is not _OK:
+                held.highest, held.highest_deleted = highest
+                return Answer(code, (*new, at))
+            facts += new
+            prepared.append(_to_prepared_write(write, new, held.ttls.time))
+    if highest != (held.highest, held.highest_deleted):
+        held.store_versions(rows)
+    checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
+    part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece)
+    txns.add_part(rows, part)
+    held.update_fast_paths()
+    machine.parts_prepared += 1
+    return Answer(Code.OK, tuple(facts))
 
 
-def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) -> bytes:
-    return _pack((_FORMAT, id_, participants))
+def _to_prepared_write(
+    write: BatchWrite | Addition, facts: Sequence[int], now: int
+) -> PreparedWrite:
+    """Convert a write that passed its trial run to a `PreparedWrite`. `now` is the shard's time."""
+    ttl = KEEP_TTL if write.ttl_ms == KEEP_TTL_MS else write.ttl_ms or 0
+    due = now + ttl if ttl > 0 else 0
+    if isinstance(write, Addition):
+        total = -facts[1] if facts[2] else facts[1]
+        return PreparedWrite(Op.PUT, write.key, b"%d" % total, facts[0], ttl, due)
+    return PreparedWrite(write.op, write.key, write.value, facts[0], ttl, due)
 
 
-def decode_commit_record(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
-    _, id_, participants = _unpack_fields(key, row, 2, _FORMAT)
-    return _decode_id(id_), tuple(participants)
+def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
+    """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.TOO_EARLY, (machine.level,))
+    if not held.serves:
+        return machine.not_served(held)
+    rows = machine.track_changes(held, rows)
+    part = held.txns.pop_part(rows, command.id)
+    if part is not None:
+        held.update_fast_paths()
+        ttl_starts_now = machine.level >= TTL_AT_FINISH_LEVEL
+        for write in part.writes if command.committed else ():
+            _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+        if part.is_piece and command.id in held.txns.parts:
+            return LOCKED  # the sender repeats the command for the next piece
+    return DONE
 
 
-def _decode_id(fields: list[Any]) -> TransactionId:
-    home, session, seq = fields
-    return TransactionId(ShardId(home), SessionId(session), seq)
+def _apply_prepared_write(
+    held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool
+) -> None:
+    """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run.
 
-
-def _unpack_fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]:
-    """Return the format number and the `count` fields after it, without validating their contents.
-
-    Raises:
-        RowDamaged: The row is empty, or has the wrong format or number of fields.
+    Args:
+        ttl_starts_now: Whether the TTL starts now instead of at `Prepare`.
     """
-    if not row:
-        raise RowDamaged(key, row)
-    fields = msgpack.unpackb(row)
-    if type(fields) is not list or fields[0] not in (_FORMAT, newest) or len(fields) != 1 + count:
-        raise RowDamaged(key, row)
-    return fields
+    key = held.data_prefix + write.key
+    row = None if write.op is Op.PUT else rows.get(key)
+    if write.op is Op.DELETE:
+        if row is not None:
+            rows.delete(key)
+        held.add_tombstone(write.key, rows)
+        return
+    ttls = held.ttls
+    old_version = ttls.key_version(rows, write.key) if write.ttl == KEEP_TTL else 0
+    before = b"" if row is None else row[ROW_OVERHEAD_BYTES:]
+    rows.put(key, encode_row(write.version, before + write.value))
+    if write.ttl == KEEP_TTL:
+        ttls.keep_ttl(rows, write.key, old_version, write.version)
+    elif write.ttl:
+        # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
+        due = max(write.due, ttls.time + write.ttl) if ttl_starts_now else write.due
+        ttls.set_ttl(rows, write.key, write.version, write.ttl, due)

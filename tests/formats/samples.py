@@ -80,7 +80,7 @@ from shardkv.protocol.range_delete_codec import (
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.statemachine import rows, two_phase_commit
+from shardkv.statemachine import rows, transaction_table
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
 from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
@@ -238,19 +238,19 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
 )
 OVER_GROUPS = get_args(store.Transaction)
 TRANSACTION = store.TransactionId(ShardId(3), SessionId(8), 5)
-PART = two_phase_commit.PreparedPart(
+PART = transaction_table.PreparedPart(
     TRANSACTION,
     4,
     (b"checked",),
     (
-        two_phase_commit.PreparedWrite(store.Op.APPEND, b"key", b"value", 7),
-        two_phase_commit.PreparedWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
+        transaction_table.PreparedWrite(store.Op.APPEND, b"key", b"value", 7),
+        transaction_table.PreparedWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
     ),
 )
 KEEPING = PART._replace(
     writes=(
-        two_phase_commit.PreparedWrite(
-            store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEP_TTL
+        transaction_table.PreparedWrite(
+            store.Op.PUT, b"key", b"value", 7, transaction_table.KEEP_TTL
         ),
     )
 )
@@ -620,20 +620,20 @@ def _on_disk() -> dict[str, Sample]:
             rows.encode_row(7, b"value"), lambda raw: rows.decode_row(b"", raw), Row(b"value", 7)
         ),
         "disk: part of a transaction": (
-            two_phase_commit.encode_part(PART),
-            lambda raw: two_phase_commit.decode_part(b"", raw), PART
+            transaction_table.encode_part(PART),
+            lambda raw: transaction_table.decode_part(b"", raw), PART
         ),
         "disk: piece of a large transaction": (
-            two_phase_commit.encode_part(PART._replace(is_piece=True)),
-            lambda raw: two_phase_commit.decode_part(b"", raw), PART._replace(is_piece=True)
+            transaction_table.encode_part(PART._replace(is_piece=True)),
+            lambda raw: transaction_table.decode_part(b"", raw), PART._replace(is_piece=True)
         ),
         "disk: part of a transaction that keeps an end": (
-            two_phase_commit.encode_part(KEEPING),
-            lambda raw: two_phase_commit.decode_part(b"", raw), KEEPING
+            transaction_table.encode_part(KEEPING),
+            lambda raw: transaction_table.decode_part(b"", raw), KEEPING
         ),
         "disk: outcome of a transaction": (
-            two_phase_commit.encode_commit_record(TRANSACTION, (ShardId(1), ShardId(4))),
-            lambda raw: two_phase_commit.decode_commit_record(b"", raw),
+            transaction_table.encode_commit_record(TRANSACTION, (ShardId(1), ShardId(4))),
+            lambda raw: transaction_table.decode_commit_record(b"", raw),
             (TRANSACTION, (ShardId(1), ShardId(4))),
         ),
         "disk: configuration of a group at level 2": (

@@ -175,16 +175,16 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     # Moves and writes
     "a move misses a batch or transaction in the shard that it is copying": (
         Edit(
-            STORE_MACHINE,
-            "apply_buffered_writes(overlay, self._track_changes(held, rows))",
+            "shardkv.statemachine.transactions",
+            "apply_buffered_writes(overlay, machine.track_changes(held, rows))",
             "apply_buffered_writes(overlay, rows)",
         ),
         MOVES,
     ),
     "a move misses the commit of a transaction across groups": (
         Edit(
-            STORE_MACHINE,
-            "rows = self._track_changes(held, rows)\n        part = held.txns.pop_part(",
+            "shardkv.statemachine.two_phase_commit",
+            "rows = machine.track_changes(held, rows)\n    part = held.txns.pop_part(",
             "part = held.txns.pop_part(",
         ),
         MOVES,
@@ -255,9 +255,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("users", "http"),
     ),
     "a move misses a new session": (
-        Edit(
-            STORE_MACHINE, "sessions.open(self._track_changes(held, rows))", "sessions.open(rows)"
-        ),
+        Edit(STORE_MACHINE, "sessions.open(self.track_changes(held, rows))", "sessions.open(rows)"),
         MOVES,
     ),
     "an export gives the listed value the TTL of a later one": (

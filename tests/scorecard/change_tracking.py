@@ -4,9 +4,12 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 MACHINE = "shardkv.statemachine.store_machine"
+TRANSACTIONS = "shardkv.statemachine.transactions"
+TWO_PHASE_COMMIT = "shardkv.statemachine.two_phase_commit"
+TTL_COMMANDS = "shardkv.statemachine.ttl_commands"
 CHANGE_LOG = "shardkv.statemachine.change_log"
 FILE = "tests/shardkv/migration/test_commands_during_move.py::"
-TRACKED = "self._track_changes(held, rows)"
+TRACKED = "self.track_changes(held, rows)"
 
 
 def untracked(text: str) -> Edit:
@@ -30,24 +33,25 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H22", "a transaction is tracked only if its home shard moves",
-        Edit(MACHINE, "self._shards[shard].changes is not None or",
-             "self._shards[parts[0].shard].changes is not None or"),
+        Edit(TRANSACTIONS, "machine.shards[shard].changes is not None or",
+             "machine.shards[parts[0].shard].changes is not None or"),
         cases("Commit"),
     ),
     (
         "H23", "the pieces of a large transaction are not tracked during a move",
-        Edit(MACHINE, f"rows = {TRACKED}\n        part =",
-             f"rows = rows if command.id in held.txns.pieces else {TRACKED}\n        part ="),
+        Edit(TWO_PHASE_COMMIT, "machine.track_changes(held, rows)\n    part =",
+             "rows if command.id in held.txns.pieces else machine.track_changes(held, rows)\n"
+             "    part ="),
         cases("Finish"),
     ),
     (
         "H24", "a TTL change is not tracked during a move",
-        Edit(MACHINE, "ttls.change_ttl(tracked,", "ttls.change_ttl(rows,"),
+        Edit(TTL_COMMANDS, "ttls.change_ttl(tracked,", "ttls.change_ttl(rows,"),
         cases("RenewTtls"),
     ),
     (
         "H25", "the version of an expired key is not tracked during a move",
-        Edit(MACHINE, "record_deleted_version(version, tracked)",
+        Edit(TTL_COMMANDS, "record_deleted_version(version, tracked)",
              "record_deleted_version(version, rows)"),
         cases("Expire"),
     ),
@@ -59,7 +63,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H27", "a frozen shard accepts a range delete",
-        Edit(MACHINE, "return self._not_served(held)\n        rows, digest",
+        Edit(MACHINE, "return self.not_served(held)\n        rows, digest",
              "pass\n        rows, digest"),
         cases("DeleteRange"),
     ),

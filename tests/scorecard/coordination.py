@@ -1,7 +1,7 @@
 """Scorecard rows for TTLs, watches and locks.
 
-The trials are short simulator runs (`simulator/ttl_checker.py`, `locked.py`, `watched.py`), and
-scripted scenarios for cases that random runs rarely reach.
+The trials are short simulator runs (`simulator/ttl_checker.py`, `simulator/lock_runs.py`,
+`simulator/watch_runs.py`), and scripted scenarios for cases that random runs rarely reach.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,12 +21,12 @@ from shardkv.protocol.commands import Expire
 from shardkv.server import key_expiry
 from shardkv.server.change_feed import ChangeFeed
 from shardkv.server.key_expiry import ShardClocks, SteadyClock
-from shardkv.statemachine import store_machine
+from shardkv.statemachine import ttl_commands, two_phase_commit
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.statemachine.transaction_table import PreparedWrite
 from shardkv.statemachine.ttl import TtlEntry, TtlTable
-from shardkv.statemachine.two_phase_commit import PreparedWrite
 from shardkv.transactions import Done
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
@@ -136,22 +136,22 @@ def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
 
 def part_forgets_the_ttl(patch: pytest.MonkeyPatch) -> None:
     """What a transaction writes in another group stays for good."""
-    do = store_machine._apply_prepared_write
+    do = two_phase_commit._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
         do(held, write._replace(ttl=0, due=0), rows, ttl_starts_now=ttl_starts_now)
 
-    patch.setattr(store_machine, "_apply_prepared_write", broken)
+    patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
 
 def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
     """A key may then end before anybody could see it."""
-    do = store_machine._apply_prepared_write
+    do = two_phase_commit._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
         do(held, write, rows, ttl_starts_now=False)
 
-    patch.setattr(store_machine, "_apply_prepared_write", broken)
+    patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
 
 def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
@@ -168,14 +168,14 @@ def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
 
 def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
     """A key that ended gets the same version again."""
-    expire = StoreMachine._expire
+    expire = ttl_commands.expire
 
     def broken(self: StoreMachine, held: HeldShard, command: Expire, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(HeldShard, "record_deleted_version", lambda *_: None)
             return expire(self, held, command, rows)
 
-    patch.setattr(StoreMachine, "_expire", broken)
+    patch.setattr(ttl_commands, "expire", broken)
 
 
 def looks_for_nothing_after_a_restart(patch: pytest.MonkeyPatch) -> None:

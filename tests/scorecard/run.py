@@ -204,7 +204,7 @@ The last column names the check that failed and the trial that was running:
   transactions (`tests/shardkv/client/txn/test_cross_group_model.py`).
 - *Cluster* is a simulation of the whole system (`python -m labs simulate`).
 - *TTL workload*, *lock workload* and *watch workload* each run on a simulated cluster
-  (`simulator/ttl_checker.py`, `locked.py`, `watched.py`).
+  (`simulator/ttl_checker.py`, `simulator/lock_runs.py`, `simulator/watch_runs.py`).
 - *Script* is a step-by-step scenario that checks the same invariants
   (`tests/raft/test_safeguards.py`, `tests/scorecard/scripts.py`,
   `tests/raft/test_field_bugs_*.py`).

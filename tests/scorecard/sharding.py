@@ -18,7 +18,7 @@ from shardkv.errors import VersionMismatch
 from shardkv.migration.peers import Peers
 from shardkv.protocol.commands import Chunk, cursor_counter
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.statemachine import chunks, transitions
+from shardkv.statemachine import chunks, execution, transitions
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import SESSIONS
 from shardkv.statemachine.store_machine import StoreMachine
@@ -89,7 +89,7 @@ def _writes_pass_in(patch: Patch, *phases: Phase) -> None:
     mutate = StoreMachine._mutate
 
     def broken(self: StoreMachine, command: Any, rows: Any) -> Answer:
-        held = self._shards[command.shard]
+        held = self.shards[command.shard]
         serves, held.serves = held.serves, held.serves or held.record.phase in phases
         try:
             return mutate(self, command, rows)
@@ -180,14 +180,14 @@ def ignore_what_is_expected(patch: Patch) -> None:
 
 
 def versions_by(patch: Patch, figure: Callable[[StoreMachine], int]) -> None:
-    write = StoreMachine._write
+    write = execution.write
 
     def broken(
         self: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, *rest: Any
     ) -> Answer:
         return write(self, held, op, key, value and value + b"%d" % figure(self), *rest)
 
-    patch.setattr(StoreMachine, "_write", broken)
+    patch.setattr(execution, "write", broken)
 
 
 def ticking() -> Callable[[StoreMachine], int]:
@@ -221,13 +221,13 @@ def read_below_the_entry(patch: Patch) -> None:
 
 
 def versions_begin_again(patch: Patch) -> None:
-    write = StoreMachine._write
+    write = execution.write
 
     def broken(self: StoreMachine, held: Any, *rest: Any) -> Answer:
         held.highest_deleted = 0
         return write(self, held, *rest)
 
-    patch.setattr(StoreMachine, "_write", broken)
+    patch.setattr(execution, "write", broken)
 
 
 def batches_write_by_write(patch: Patch) -> None:

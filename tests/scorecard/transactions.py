@@ -38,11 +38,11 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.server.abandoned_transactions import TransactionResolver
-from shardkv.statemachine import store_machine
+from shardkv.statemachine import execution, transactions, two_phase_commit
 from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.two_phase_commit import PreparedPart, PreparedWrite, TransactionTable
+from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, TransactionTable
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
@@ -70,19 +70,19 @@ def groups(*known: int) -> Callable[[], Iterator[Trial]]:
 
 def settle_records_nothing(patch: pytest.MonkeyPatch) -> None:
     """It says that nothing was done, and a late commit does it."""
-    settle = StoreMachine._settle
+    settle = two_phase_commit.settle
 
     def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(SessionTable, "record", lambda *_: None)
             return settle(self, home, command, rows)
 
-    patch.setattr(StoreMachine, "_settle", broken)
+    patch.setattr(two_phase_commit, "settle", broken)
 
 
 def settle_knows_sessions_alone(patch: pytest.MonkeyPatch) -> None:
     """Not the outcomes: once the client has its answer nobody else hears of it."""
-    settle = StoreMachine._settle
+    settle = two_phase_commit.settle
 
     def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Rows) -> Answer:
         known = home.txns.commit_records
@@ -91,31 +91,29 @@ def settle_knows_sessions_alone(patch: pytest.MonkeyPatch) -> None:
         home.txns.commit_records = known
         return answer
 
-    patch.setattr(StoreMachine, "_settle", broken)
+    patch.setattr(two_phase_commit, "settle", broken)
 
 
 def taken_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
-    record = StoreMachine._record_result
+    record = execution.record_result
 
-    def broken(
-        self: StoreMachine, held: HeldShard, command: Any, digest: bytes, answer: Answer, rows: Rows
-    ) -> None:
+    def broken(held: HeldShard, command: Any, digest: bytes, answer: Answer, rows: Rows) -> None:
         if not (isinstance(command, Commit) and answer.code is Code.TAKEN):
-            record(self, held, command, digest, answer, rows)
+            record(held, command, digest, answer, rows)
 
-    patch.setattr(StoreMachine, "_record_result", broken)
+    patch.setattr(execution, "record_result", broken)
 
 
 def commits_pass_locks(patch: pytest.MonkeyPatch) -> None:
     """A commit looks only at its own checks."""
-    commit = StoreMachine._commit
+    commit = two_phase_commit.commit
 
     def broken(self: StoreMachine, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(TransactionTable, "has_conflict", lambda self, checks, writes: False)
             return commit(self, home, command, rows)
 
-    patch.setattr(StoreMachine, "_commit", broken)
+    patch.setattr(two_phase_commit, "commit", broken)
 
 
 def unfinished_goes_with_its_session(patch: pytest.MonkeyPatch, *, parts: bool) -> None:
@@ -125,7 +123,7 @@ def unfinished_goes_with_its_session(patch: pytest.MonkeyPatch, *, parts: bool) 
     def broken(self: StoreMachine, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
         answer = expire(self, held, command, rows)
         if answer.code is Code.OK and answer.facts[0]:
-            noting = self._track_changes(held, rows)
+            noting = self.track_changes(held, rows)
             gone = [session for session, _ in command.idle]
             for id_ in [id_ for id_ in held.txns.commit_records if id_.session in gone]:
                 if not parts:
@@ -143,7 +141,7 @@ def unfinished_goes_with_its_session(patch: pytest.MonkeyPatch, *, parts: bool) 
 
 def prepared_without_a_number(patch: pytest.MonkeyPatch) -> None:
     """One that comes again, late, locks the keys once more."""
-    prepare = StoreMachine._prepare
+    prepare = two_phase_commit.prepare
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
@@ -151,7 +149,7 @@ def prepared_without_a_number(patch: pytest.MonkeyPatch) -> None:
             inner.setattr(SessionTable, "record", lambda *_: None)
             return prepare(self, held, command, rows)
 
-    patch.setattr(StoreMachine, "_prepare", broken)
+    patch.setattr(two_phase_commit, "prepare", broken)
 
 
 def checks_lock_nothing(patch: pytest.MonkeyPatch) -> None:
@@ -193,27 +191,27 @@ class _Free(dict[bytes, int]):
 
 def versions_are_reserved_in_memory(patch: pytest.MonkeyPatch) -> None:
     """A replica that starts anew gives them once more."""
-    keep = StoreMachine._prepare_part
+    keep = two_phase_commit._prepare_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(HeldShard, "store_versions", lambda *_: None)
             return keep(self, held, command, rows)
 
-    patch.setattr(StoreMachine, "_prepare_part", broken)
+    patch.setattr(two_phase_commit, "_prepare_part", broken)
 
 
 def refusals_leave_versions(patch: pytest.MonkeyPatch) -> None:
     """Of a refused transaction only the home's highest version is put back in memory."""
-    transact = StoreMachine._transact
+    transact = transactions.transact
 
     def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
         answer = transact(self, parts, rows)
         if answer.code is Code.VERSION_MISMATCH and len(parts) > 1:
-            self._shards[parts[-1].shard].highest += 1
+            self.shards[parts[-1].shard].highest += 1
         return answer
 
-    patch.setattr(StoreMachine, "_transact", broken)
+    patch.setattr(transactions, "transact", broken)
 
 
 def parts_miss_the_copy(patch: pytest.MonkeyPatch) -> None:
@@ -237,12 +235,12 @@ def gets_pass_write_locks(patch: pytest.MonkeyPatch) -> None:
 
 
 def versions_are_given_at_the_finish(patch: pytest.MonkeyPatch) -> None:
-    do = store_machine._apply_prepared_write
+    do = two_phase_commit._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
         do(held, write._replace(version=held.highest + 1), rows, ttl_starts_now=ttl_starts_now)
 
-    patch.setattr(store_machine, "_apply_prepared_write", broken)
+    patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
 
 def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
@@ -350,7 +348,7 @@ def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:
 
 def old_sessions_decide(patch: pytest.MonkeyPatch) -> None:
     """A home that has lost what it refused does it, when it is asked again."""
-    patch.setattr(StoreMachine, "_predates_recovery", lambda self, held, session, rows: False)
+    patch.setattr(two_phase_commit, "_predates_recovery", lambda held, session, rows: False)
 
 
 def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:

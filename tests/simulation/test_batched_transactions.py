@@ -15,7 +15,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId
 from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import two_phase_commit
+from shardkv.statemachine import transaction_table
 from shardkv.types import DONE, SessionId
 from simulator import transaction_map
 from simulator.cluster import SimCluster
@@ -75,7 +75,7 @@ def test_client_frees_outcomes_promptly_when_coordinator_is_full(
 
     If many share a home shard, they would repeatedly have to wait for that.
     """
-    for module in (two_phase_commit, transaction_map):
+    for module in (transaction_table, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 8)
 
     async def main() -> None:

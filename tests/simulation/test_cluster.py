@@ -232,7 +232,7 @@ def test_unknown_outcome_reported_as_failure_is_caught(
 @pytest.mark.release
 def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def served(machine: StoreMachine, write: Mutation, rows: Rows) -> Answer:
-        held = machine._shards[write.shard]
+        held = machine.shards[write.shard]
         serves = held.serves
         held.serves = serves or held.record.phase is Phase.LEAVING
         try:
@@ -254,7 +254,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(machine: StoreMachine, held: HeldShard, install: Install, rows: Rows) -> Answer:
         answer = original(machine, held, install, rows)
-        prefix = machine._shards[install.shard].prefix + SESSIONS
+        prefix = machine.shards[install.shard].prefix + SESSIONS
         for key, _ in list(rows.range(prefix, prefix + COPY_END)):
             rows.delete(key)
         return answer

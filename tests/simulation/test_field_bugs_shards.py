@@ -239,7 +239,7 @@ def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
     """Serve reads from partial data at the new owner, and from leftover data at the old one."""
 
     def broken(self: StoreMachine, rows: Any, shard: ShardId, key: bytes) -> Row | Answer:
-        held = self._shards[shard]
+        held = self.shards[shard]
         raw = rows.get(held.data_prefix + key)
         return ABSENT if raw is None else decode_row(held.data_prefix + key, raw)
 

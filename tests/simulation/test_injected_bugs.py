@@ -18,6 +18,7 @@ from shardctrler import machine
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.server.config_feed import ConfigFeed
+from shardkv.statemachine import execution
 from shardkv.statemachine.idempotency import IdempotencyTable
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Append, Code, Put, Version
@@ -118,7 +119,7 @@ def stubborn(
     return WRITE(machine, held, op, key, value, named, rows)
 
 
-WRITE = StoreMachine._write
+WRITE = execution.write
 
 
 @pytest.mark.parametrize("broken", [blind, stubborn])
@@ -127,7 +128,7 @@ def test_wrongly_evaluated_version_condition_breaks_c12(
     monkeypatch: pytest.MonkeyPatch, broken: Any, together: bool
 ) -> None:
     """A write succeeds although another client wrote first, or fails although none did."""
-    monkeypatch.setattr(StoreMachine, "_write", broken)
+    monkeypatch.setattr(execution, "write", broken)
 
     async def main() -> None:
         cluster = SimCluster(Chance("teeth"), groups=1)
@@ -154,7 +155,7 @@ def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyP
         gone = rows.get(held.data_prefix + key) is None
         return WRITE(machine, held, op, key, value, None if gone else named, rows)
 
-    monkeypatch.setattr(StoreMachine, "_write", lenient)
+    monkeypatch.setattr(execution, "write", lenient)
     busy = replace(
         SMALL, faults=(), workload=WorkloadConfig(pairs=1, cross_shard_pairs=0, batches=0.7)
     )

@@ -20,6 +20,7 @@ from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.transaction_codec import LARGE_FORMAT
 from shardkv.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
+from shardkv.statemachine import two_phase_commit
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
@@ -137,13 +138,13 @@ def test_leaders_finish_every_piece_that_a_dead_client_left(step: str, value: by
 def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    finish = StoreMachine._finish
+    finish = two_phase_commit.finish
 
     def broken(self: StoreMachine, held: HeldShard, command: Finish, rows: Rows) -> Answer:
         answer = finish(self, held, command, rows)
         return DONE if answer == LOCKED else answer
 
-    monkeypatch.setattr(StoreMachine, "_finish", broken)
+    monkeypatch.setattr(two_phase_commit, "finish", broken)
     with pytest.raises(Unhandled, match="X5"):
         abandoned_at("commit")
 

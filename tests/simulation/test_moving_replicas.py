@@ -280,9 +280,11 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
 
 @pytest.mark.slow
 def test_change_that_would_lose_quorum_is_refused() -> None:
-    """Removing too many voters, the last one or an unknown one is refused.
+    """A change is refused if it loses the quorum or the last voter, or has an unknown target.
 
-    Both the operator and the leader check this, each from its own view.
+    The unknown targets are a group, and a node to be added. Both the operator and the leader check
+    the quorum, each from its own view. Replacing the dead node is allowed, and so is removing a
+    voter afterward.
     """
 
     async def story(cluster: SimCluster, operators: Operators) -> None:

@@ -25,7 +25,7 @@ from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import two_phase_commit
+from shardkv.statemachine import transaction_table
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import SessionId
 from simulator import transaction_map
@@ -421,7 +421,7 @@ def test_full_coordinator_accepts_more_after_leader_cleanup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Clients that never release their outcome records fill the home shard's table."""
-    for module in (two_phase_commit, transaction_map):
+    for module in (transaction_table, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
     monkeypatch.setattr(TransactionRunner, "schedule_forget", lambda self, transaction: None)
 

@@ -19,7 +19,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import NotOneShard, Unavailable
 from shardkv.protocol.commands import Commit, Part
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import transactions
+from shardkv.statemachine import transactions, two_phase_commit
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import Answer, Code, Put
@@ -125,7 +125,7 @@ def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) 
 
 def half_of_it(patch: pytest.MonkeyPatch) -> None:
     """Drop the writes of the last shard."""
-    transact = StoreMachine._transact
+    transact = transactions.transact
 
     def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
         if len(parts) < 2:
@@ -135,7 +135,7 @@ def half_of_it(patch: pytest.MonkeyPatch) -> None:
         missing = sum(3 if hasattr(write, "number") else 1 for write in parts[-1].writes)
         return answer._replace(facts=answer.facts + (1,) * missing) if not answer.code else answer
 
-    patch.setattr(StoreMachine, "_transact", broken)
+    patch.setattr(transactions, "transact", broken)
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
@@ -144,14 +144,14 @@ def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
 
 def sessions_forget(patch: pytest.MonkeyPatch) -> None:
     """Apply retries again instead of deduplicating them."""
-    commit = StoreMachine._commit
+    commit = two_phase_commit.commit
 
     def broken(self: StoreMachine, home: Any, command: Commit, rows: Rows) -> Answer:
         answer = commit(self, home, command, rows)
         again = answer.code is Code.OK and command.seq % 10 == 0
-        return self._transact(command.parts, rows) if again else answer
+        return transactions.transact(self, command.parts, rows) if again else answer
 
-    patch.setattr(StoreMachine, "_commit", broken)
+    patch.setattr(two_phase_commit, "commit", broken)
 
 
 @pytest.mark.slow

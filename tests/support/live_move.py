@@ -197,7 +197,7 @@ def raise_level(group, level):
 
 def derived_state(group, shard):
     """Return what a state machine keeps in memory about a shard that it serves."""
-    held = group.machine._shards[shard]
+    held = group.machine.shards[shard]
     ttls, txns = held.ttls, held.txns
     return {
         "versions": (held.highest, held.highest_deleted, held.epoch_start),

@@ -179,7 +179,7 @@ class World:
             rows = server.replica.store.reader
             found += [
                 shard.id
-                for shard in server.machine._shards
+                for shard in server.machine.shards
                 if shard.record.phase is Phase.SERVING
                 and shard.sessions._read_counter(rows)[0] >= CONFIG_SPAN
             ]

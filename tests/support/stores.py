@@ -70,7 +70,7 @@ Mirrors = tuple[
 
 def in_memory_state(machine: StoreMachine) -> Mirrors:
     """Return all of a state machine's in-memory state, except its garbage list."""
-    shards = machine._shards
+    shards = machine.shards
     return (
         machine.status,
         machine.migrating,

@@ -30,6 +30,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
 from raft.host.sessions import SessionTable, Verdict
 from shardkv.errors import ShardKVError
+from shardkv.statemachine import execution
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.linearizability import NotLinearizable
 
@@ -76,13 +77,13 @@ def leave_sessions_out_of_snapshots(patch: Patch) -> None:
 
 
 def put_at_any_version(patch: Patch) -> None:
-    write = StoreMachine._write
+    write = execution.write
 
     def careless(self: StoreMachine, held: Any, *rest: Any) -> Any:
         op, key, value, _, rows = rest
         return write(self, held, op, key, value, None, rows)
 
-    patch.setattr(StoreMachine, "_write", careless)
+    patch.setattr(execution, "write", careless)
 
 
 def forget_what_the_entry_has_written(patch: Patch) -> None:

@@ -11,7 +11,7 @@ from shardkv.errors import BadCommand, LockLost, TransactionTooLong, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import BatchWrite, Chunk, Op, Prepare, TransactionId
-from shardkv.statemachine.two_phase_commit import PreparedPart, PreparedWrite, encode_part
+from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.processes.test_fenced_commands import NO_FENCED_WRITES, WRITES

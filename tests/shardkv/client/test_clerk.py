@@ -935,7 +935,7 @@ def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         for group in store.groups.values():
-            group.machine._idempotency_keys_max = 0
+            group.machine.idempotency_keys_max = 0
         store.fates.append(fate)
 
         with pytest.raises(error):

@@ -47,7 +47,7 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.statemachine import chunks, transitions
+from shardkv.statemachine import chunks, execution, transitions
 from shardkv.statemachine.change_log import ChangeLog, ChangeTrackingRows
 from shardkv.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
 from shardkv.statemachine.rows import (
@@ -586,7 +586,7 @@ def half_a_batch(patch: pytest.MonkeyPatch) -> None:
     def broken(self: StoreMachine, held: Any, writes: tuple[BatchWrite, ...], rows: Rows) -> Answer:
         versions: list[int] = []
         for at, write in enumerate(writes):
-            code, facts = self._write(held, *write[:4], rows)
+            code, facts = execution.write(self, held, *write[:4], rows)
             if code is not Code.OK:
                 return Answer(code, (*facts, at))
             versions += facts

@@ -86,7 +86,7 @@ def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> Ra
 
 def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
     server = replica_with(b"a", b"b", b"d", b"f", b"g")
-    server.machine._shards[S0].txns.write_locks = {b"c": None, b"e": None}
+    server.machine.shards[S0].txns.write_locks = {b"c": None, b"e": None}
     backward = Bounds(reverse=True)
     page = run(serve_range(server, frame(backward)))
     assert [row.key for row in page.rows] == [b"g", b"f"] and page.parts == (ShardPage(3, True),)

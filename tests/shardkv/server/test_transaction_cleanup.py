@@ -23,7 +23,7 @@ from shardkv.server.abandoned_transactions import (
     PART_TIMEOUT_SECONDS,
     SCAN_SECONDS,
 )
-from shardkv.statemachine import two_phase_commit
+from shardkv.statemachine import transaction_table
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Put
 from simulator import transaction_map
@@ -136,7 +136,7 @@ async def test_the_client_sends_a_full_batch_at_once(
 async def test_the_client_forgets_early_when_the_home_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for module in (two_phase_commit, transaction_map):
+    for module in (transaction_table, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 1)
     async with one_node(1, 2, 3) as node:
         await write(node, 0)

@@ -22,7 +22,7 @@ from shardkv.protocol.commands import (
     OpenSession,
 )
 from shardkv.server.group import ProposalFilter
-from shardkv.statemachine import batches
+from shardkv.statemachine import batches, execution
 from shardkv.statemachine.rows import RowDamaged, copy_prefix
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
@@ -350,7 +350,7 @@ def _partial(self: StoreMachine, held: HeldShard, writes: Any, rows: Rows) -> An
     """A naive implementation that applies each write immediately."""
     versions: list[int] = []
     for at, each in enumerate(writes):
-        code, facts = self._write(held, *each[:4], rows)
+        code, facts = execution.write(self, held, *each[:4], rows)
         if code is not Code.OK:
             return Answer(code, (*facts, at))
         versions += facts

@@ -177,7 +177,7 @@ def test_expiry_scan_skips_already_deleted_records(
     for name in range(20):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
     pass_time(group, RETENTION_MS)
-    prefix = group.machine._shards[S0].prefix + b"j"
+    prefix = group.machine.shards[S0].prefix + b"j"
     begins: list[bytes] = []
     ranged = type(group.rows).range
 

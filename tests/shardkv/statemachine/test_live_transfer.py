@@ -446,7 +446,7 @@ def test_restarted_transfers_share_one_memory_budget() -> None:
     group.apply(second)
 
     def may_take() -> int:
-        logs = [held.changes for held in group.machine._shards]
+        logs = [held.changes for held in group.machine.shards]
         return sum(log.bytes_max for log in logs if log is not None)
 
     assert 0 < may_take() <= LATEST_BYTES_MAX

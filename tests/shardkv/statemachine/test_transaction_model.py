@@ -28,7 +28,7 @@ from shardkv.protocol.commands import (
     Part,
     Raise,
 )
-from shardkv.statemachine import store_machine, transactions
+from shardkv.statemachine import execution, transactions, two_phase_commit
 from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.statemachine.rows import encode_row
@@ -232,45 +232,45 @@ def test_transactions_are_atomic_and_exactly_once_during_migration(seeds: Sequen
 
 def elsewhere_is_final(patch: pytest.MonkeyPatch) -> None:
     """Record a final result for a transaction that involves a shard of another group."""
-    commit = StoreMachine._commit
+    commit = two_phase_commit.commit
 
     def broken(self: StoreMachine, home: object, command: Commit, rows: Rows) -> Answer:
         answer = commit(self, home, command, rows)  # type: ignore[arg-type]
         if answer.code is Code.ELSEWHERE:
-            held = self._shards[command.shard]
-            self._record_result(
-                held, command, command.digest, answer, self._track_changes(held, rows)
+            held = self.shards[command.shard]
+            execution.record_result(
+                held, command, command.digest, answer, self.track_changes(held, rows)
             )
         return answer
 
-    patch.setattr(StoreMachine, "_commit", broken)
+    patch.setattr(two_phase_commit, "commit", broken)
 
 
 def only_the_home_is_asked_whether_it_serves(patch: pytest.MonkeyPatch) -> None:
-    commit = StoreMachine._commit
+    commit = two_phase_commit.commit
 
     def broken(self: StoreMachine, home: object, command: Commit, rows: Rows) -> Answer:
-        before = [held.serves for held in self._shards]
-        if self._shards[command.shard].serves:
-            for held in self._shards:
+        before = [held.serves for held in self.shards]
+        if self.shards[command.shard].serves:
+            for held in self.shards:
                 held.serves = True
         try:
             return commit(self, home, command, rows)  # type: ignore[arg-type]
         finally:
-            for held, serves in zip(self._shards, before, strict=True):
+            for held, serves in zip(self.shards, before, strict=True):
                 held.serves = serves
 
-    patch.setattr(StoreMachine, "_commit", broken)
+    patch.setattr(two_phase_commit, "commit", broken)
 
 
 def what_another_shard_gets_is_not_copied(patch: pytest.MonkeyPatch) -> None:
     """Write rows to another shard without a change record."""
-    apply_buffered_writes = store_machine.apply_buffered_writes
+    apply_buffered_writes = execution.apply_buffered_writes
 
     def broken(unseen: Overlay, rows: Rows) -> None:
         apply_buffered_writes(unseen, rows._rows if isinstance(rows, ChangeTrackingRows) else rows)
 
-    patch.setattr(store_machine, "apply_buffered_writes", broken)
+    patch.setattr(execution, "apply_buffered_writes", broken)
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
@@ -279,17 +279,17 @@ def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
 
 def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
     """Keep the highest versions that the writes of a rejected transaction left in memory."""
-    transact = StoreMachine._transact
+    transact = transactions.transact
 
     def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
-        before = [held.highest for held in self._shards]
+        before = [held.highest for held in self.shards]
         answer = transact(self, parts, rows)
         if answer.code is Code.VERSION_MISMATCH:
             for part in parts[1:]:
-                self._shards[part.shard].highest = before[part.shard] + 1
+                self.shards[part.shard].highest = before[part.shard] + 1
         return answer
 
-    patch.setattr(StoreMachine, "_transact", broken)
+    patch.setattr(transactions, "transact", broken)
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.statemachine import two_phase_commit
+from shardkv.statemachine import transaction_table
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
 from tests.shardkv.statemachine.test_machine_recovery import NEW, OLD, given_up, renamed
 from tests.support.stores import (
@@ -216,8 +216,8 @@ def test_expired_session_cannot_commit_but_keeps_its_outcomes() -> None:
 
 
 def test_prepared_parts_and_outcomes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(two_phase_commit, "PARTS_MAX", 2)
-    monkeypatch.setattr(two_phase_commit, "OUTCOMES_MAX", 1)
+    monkeypatch.setattr(transaction_table, "PARTS_MAX", 2)
+    monkeypatch.setattr(transaction_table, "OUTCOMES_MAX", 1)
     bank = Bank()
     for seq in (1, 2):
         assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK
@@ -228,7 +228,7 @@ def test_prepared_parts_and_outcomes_are_bounded(monkeypatch: pytest.MonkeyPatch
     bank.a.apply(Finish(S0, bank.id(1), True))
     assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN, "a retry must get the recorded rejection"
     assert bank.a.apply(bank.prepare(4, b"4")).code is Code.OK
-    prefix = bank.a.machine._shards[S0].prefix
+    prefix = bank.a.machine.shards[S0].prefix
     slots = [key[len(prefix) :] for key, _ in bank.a.rows.range(prefix + b"p", prefix + b"q")]
     assert slots == [b"p\0\0", b"p\0\1"], "the lowest free slot must be reused"
 
@@ -298,7 +298,7 @@ def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
     assert before[0] == [
         "StoreMachine.apply",
         "StoreMachine._mutate",
-        "StoreMachine._write",
+        "write",
         "HeldShard.record_version",
         "HeldShard.store_versions",
         "encode_versions",

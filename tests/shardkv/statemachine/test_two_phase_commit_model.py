@@ -34,11 +34,12 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
+from shardkv.statemachine import two_phase_commit
 from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.phases import SERVING_PHASES
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.two_phase_commit import PreparedPart, TransactionTable
+from shardkv.statemachine.transaction_table import PreparedPart, TransactionTable
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
 from tests.shardkv.migration.test_migration_model import (
     ELSEWHERE,
@@ -445,7 +446,7 @@ def test_cross_group_transactions_are_atomic_and_exactly_once(seeds: Sequence[in
 
 def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
     """`Settle` records nothing, so a late `Commit` succeeds after its participants have aborted."""
-    settle = StoreMachine._settle
+    settle = two_phase_commit.settle
 
     def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Any) -> Answer:
         record = home.sessions.record
@@ -455,7 +456,7 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
         finally:
             home.sessions.record = record  # type: ignore[method-assign]
 
-    patch.setattr(StoreMachine, "_settle", broken)
+    patch.setattr(two_phase_commit, "settle", broken)
 
 
 def checks_take_no_locks(patch: pytest.MonkeyPatch) -> None:
@@ -480,7 +481,7 @@ def parts_have_no_change_rows(patch: pytest.MonkeyPatch) -> None:
 
 def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
     """A replica that restarts would reuse the reserved versions for other values."""
-    keep = StoreMachine._prepare_part
+    keep = two_phase_commit._prepare_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Any) -> Answer:
         before = rows.get(held.versions_key)
@@ -489,7 +490,7 @@ def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
             rows.put(held.versions_key, before)
         return answer
 
-    patch.setattr(StoreMachine, "_prepare_part", broken)
+    patch.setattr(two_phase_commit, "_prepare_part", broken)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ migrate, clients die at any step, and leaders resolve transactions at any time.
 
 Each transaction transfers an amount between accounts and appends its name to a list for each
 account. The total balance shows whether transactions were atomic, and the lists show their order
-(`cycles.py`).
+(`simulator/serializability.py`).
 """
 
 import asyncio
