@@ -81,8 +81,8 @@ async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
     """Write the initial keys, and return the operation of each load by name."""
     await fill(kv, load, Random(0))
     draw = ValueGenerator(Random(1), load.value_bytes).next_value
-    assert kv.config is not None
-    config, routing = kv.config, SlotRouting(len(kv.config.shards))
+    assert kv._internals.config is not None
+    config, routing = kv._internals.config, SlotRouting(len(kv._internals.config.shards))
     by_group: dict[GroupId, list[bytes]] = {}
     for number in range(load.keys):
         key = b"%s%d" % (load.prefix, number)

@@ -123,7 +123,7 @@ class Opening(AbstractAsyncContextManager[Clerk]):
     async def __aenter__(self) -> Clerk:
         clerk = await self._manager.__aenter__()
         self._is_open = True
-        clerk.closes_with(partial(self.__aexit__, None, None, None))
+        clerk._internals.set_close_callback(partial(self.__aexit__, None, None, None))
         return clerk
 
     async def __aexit__(
@@ -334,7 +334,7 @@ async def connected(
     )
 
     async def close() -> None:
-        await clerk.stop()
+        await clerk._internals.stop()
         await controller.close()
         await transport.close()
 

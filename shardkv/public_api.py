@@ -1,8 +1,9 @@
 """Defines the public Python API, for the compatibility tests and for documentation generators.
 
-The public names are those that `dir(shardkv)` and `dir(shardkv.aio)` list. Some of these classes
-also have methods without a leading underscore that only the gateways and recipes call. Those keep
-working, but they are not in `MEMBERS`, and programs should not rely on them.
+The public names are those that `dir(shardkv)` and `dir(shardkv.aio)` list. Some of these classes,
+though neither `Store`, also have methods without a leading underscore that only the gateways and
+recipes call. Those keep working, but they are not in `MEMBERS`, and programs should not rely on
+them.
 """
 
 from collections.abc import Mapping

@@ -245,7 +245,7 @@ class HintedRun:
         try:
             if consistency == "one":
                 act = HintedOp.DELETE if value is None else HintedOp.PUT
-                reply = await clerk.at_one_node(act, key, value, TIMEOUT_SECONDS)
+                reply = await clerk._internals.hints.request(act, key, value, TIMEOUT_SECONDS)
                 if reply is not None:
                     write.node, write.is_hinted = reply.node, reply.status is HintedStatus.HINTED
                     what = "write kept" if write.is_hinted else "write done by its group"

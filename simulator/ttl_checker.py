@@ -437,7 +437,7 @@ class TtlWorkload:
             row = await clerk.get_row(key, timeout=seconds)
             if (row.value or b"").startswith(WITH_TTL):
                 seen = self._seen.setdefault(key, row.version)  # sometimes a stale version
-                await clerk.renew_ttls({key: seen}, timeout=seconds)
+                await clerk._internals.renew_ttls({key: seen}, timeout=seconds)
                 if rng.random() < 0.7:
                     self._seen.pop(key, None)
         elif what < 0.75:

@@ -184,7 +184,7 @@ class WeakerReads(Workload):
 
     def _epoch(self, seen: _SessionState, key: bytes) -> int:
         """Return the epoch in which the session last saw the key's shard, or 0 if it never did."""
-        config = self._clerks[0].config
+        config = self._clerks[0]._internals.config
         if config is None:
             return 0
         return seen.session.mark(SlotRouting(len(config.shards))(key)).epoch

@@ -91,7 +91,7 @@ def test_migration_calls_the_functions_of_the_tour_in_order():
     async def scenario():
         cluster, clerk, admin = await start_cluster()
         (shard,) = await clerk.shards_of(["key"])
-        (destination,) = set(cluster.gids) - {clerk.config.owner(shard)}
+        (destination,) = set(cluster.gids) - {clerk._internals.config.owner(shard)}
         with recorded_calls() as calls:
             await wait_until_settled(cluster, await admin.move(shard, destination))
         await close_clients(clerk, admin)

@@ -87,7 +87,7 @@ class BackupReader:
             if sorted(number for number, _ in found) != [*range(self.manifest.nshards)]:
                 raise BackupDamaged("the backup does not contain every shard exactly once")
             self._shards, self._open_files = dict(found), stack.pop_all()
-        # Reading a file that is never replaced needs only `row_of` and `near_row_of`.
+        # Reading a file that is never replaced needs only `read_row` and `read_stale_row`.
         self.files = Files(cast(RecipeStore, self), lambda: 0, Random(0))
 
     def __enter__(self) -> Self:
@@ -96,16 +96,21 @@ class BackupReader:
     def __exit__(self, *_: object) -> None:
         self._open_files.close()
 
+    @property
+    def _internals(self) -> Self:
+        """This reader, which also implements the internal reads of a client."""
+        return self
+
     def _shard(self, key: bytes) -> _Shard:
         return self._shards[self._shard_of(key)]
 
     def _scan(self, prefix: bytes) -> Iterator[Listed]:
         return heapq.merge(*[shard.scan(prefix) for shard in self._shards.values()])
 
-    async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
+    async def read_row(self, key: bytes, timeout: float | None = None) -> Row:
         return self._shard(key).get(key)
 
-    near_row_of = row_of
+    read_stale_row = read_row
 
     async def get_row(self, key: bytes) -> Row:
         return self._shard(key).get(key)

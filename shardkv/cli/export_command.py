@@ -383,7 +383,7 @@ async def _export(
     started = time.monotonic()
     async with source as (store, options):
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
-            listing = store.list_for_export(prefix, **options)
+            listing = store._internals.list_for_export(prefix, **options)
             rows = with_siblings(request, store, prefix, True, options, listing)
             result, omitted = await write_rows(store, rows, writer, keep_ttl=keep_ttl, show=show)
     return _Summary(result, omitted, time.monotonic() - started)
@@ -441,7 +441,7 @@ async def write_rows(
 
 
 async def _read_row(store: "FileSource", key: bytes) -> AsyncIterator[Listed]:
-    value, version = await store.row_of(key)
+    value, version = await store._internals.read_row(key)
     if value is not None:
         yield Listed(key, version, value)
 

@@ -8,7 +8,7 @@ colon.
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shardkv.client.key_range import KeyRange
 from shardkv.client.range_delete import key_range, prefix_range
@@ -74,6 +74,11 @@ class FencedClerk:
     def __init__(self, clerk: "Clerk", fenced: Fenced) -> None:
         self._clerk = clerk
         self._fenced = fenced
+
+    @property
+    def _internals(self) -> Self:
+        """This proxy, so that internal writes are also fenced or unavailable."""
+        return self
 
     def __getattr__(self, name: str) -> Any:
         return forward_read(self._clerk, name)
@@ -164,10 +169,10 @@ class FencedClerk:
             deleted += len(rows)
             progress(deleted)
 
-        await self._clerk.delete_listed(keys, delete, timeout)
+        await self._clerk._internals.delete_listed(self._clerk, keys, delete, timeout)
         return deleted
 
-    async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:
+    async def write_with_handoff(self, key: bytes, value: bytes | None) -> HintedWriteResult:
         """Write without hinted handoff, because only a quorum can confirm that the lock is held."""
         if value is not None:
             return HintedWriteResult(await self.put(key, value))
@@ -199,8 +204,8 @@ class FencedClerk:
         return await self._rewrite_with_ttl(key, None)
 
     async def _rewrite_with_ttl(self, key: bytes, ttl: float | None) -> bool:
-        for _ in self._clerk.retry_policy(None).attempts():
-            value, version = await self._clerk.row_of(key)
+        for _ in self._clerk._internals.retry_policy(None).attempts():
+            value, version = await self._clerk._internals.read_row(key)
             if value is None:
                 return False
             # An empty append does not resend the value, but the head of a file rejects appends.
@@ -225,7 +230,7 @@ class FencedClerk:
         self, keys: Mapping[bytes, Version], timeout: float | None
     ) -> Sequence[bytes]:
         """Renew a lease's keys without a fence. Only the versions that the lease wrote match."""
-        return await self._clerk.renew_ttls(keys, timeout)
+        return await self._clerk._internals.renew_ttls(keys, timeout)
 
     @property
     def files(self) -> "Files":

@@ -139,7 +139,9 @@ def put(
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     if allows_hinted_write(consistency, ttl, if_version, request_id):
-        result = run_on_store(request, lambda kv: kv.write_or_keep(name, data), write=True)
+        result = run_on_store(
+            request, lambda kv: kv._internals.write_with_handoff(name, data), write=True
+        )
         if result.kept_by:
             print_result(request, {"kept_by": result.kept_by}, f"kept on {result.kept_by}\n")
         else:
@@ -426,7 +428,7 @@ def delete(
 
     async def delete_one(kv: "Clerk", name: bytes) -> None:
         if allows_hinted_write(consistency, if_version, request_id):
-            hint_nodes.add((await kv.write_or_keep(name, None)).kept_by)
+            hint_nodes.add((await kv._internals.write_with_handoff(name, None)).kept_by)
         else:
             await kv.delete(name, if_version=if_version, once=_idempotency_key_bytes(request_id))
 
@@ -682,7 +684,7 @@ def expire(
     if seconds is not None:
         _set_ttl(request, consistency, name, seconds)
         return
-    ttl_info = run_on_store(request, lambda kv: kv.get_ttl(name))
+    ttl_info = run_on_store(request, lambda kv: kv._internals.get_ttl(name))
     if not ttl_info.version:
         raise not_found(name)
     left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000

@@ -1,6 +1,7 @@
 """The client (called the clerk, as in the MIT labs): routing, batching and retries.
 
 - `clerk.py` has the public methods, and `blocking.py` wraps them for programs without asyncio.
+- `internals.py` has the operations that only the gateways, recipes and node use.
 - `engine/operations.py` carries an operation from the call to its response, including all retries.
   It sends through `engine/leader_link.py`, or `engine/replica_link.py` if any replica may respond.
 - `txn/transactions.py` runs transactions, and `txn/coordinator.py` is the I/O-free two-phase commit

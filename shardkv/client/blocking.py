@@ -188,7 +188,7 @@ def transact(
     timeout: float | None,
 ) -> T:
     """Run a transaction function in this thread. See `optimistic.transact`."""
-    retry_policy = clerk.retry_policy(timeout)
+    retry_policy = clerk._internals.retry_policy(timeout)
     has_waited = False
     raised_in_reads: list[Exception] = []
 
@@ -226,7 +226,7 @@ def transact(
                     raise failure
                 return result
             has_waited = True
-            on_loop(wait_for_turn, clerk.turns, rw_set.keys, retry_policy)
+            on_loop(wait_for_turn, clerk._internals.key_queues, rw_set.keys, retry_policy)
     finally:
         if has_waited:
             _release_turn(on_loop, clerk, retry_policy)

@@ -97,13 +97,13 @@ class CallingThread:
     def __init__(self, clerk: Clerk, pool: "BlockingPool", on_loop: LoopCaller) -> None:
         self._clerk, self._pool, self._on_loop = clerk, pool, on_loop
         self._cluster = clerk.session().cluster
-        self._engine = clerk.engine
-        self._seconds = clerk.engine.resolve_timeout(None)
+        self._engine, self._hints = clerk._internals.engine, clerk._internals.hints
+        self._seconds = self._engine.resolve_timeout(None)
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
-        self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
+        self._tracer, self._contexts = self._engine.shared.tracer, self._engine.shared.contexts
         self._threads: set[int] = set()  # Threads that are currently in a call.
         self._inbox = Inbox()
-        self._follower_reads = FollowerReads(clerk.engine.network.rng)
+        self._follower_reads = FollowerReads(self._engine.network.rng)
         self._loop = asyncio.get_running_loop()
         self._clock_offset = self._loop.time() - monotonic()  # Sessions use the loop's clock.
         # An operation gets a future of its own only if it reaches the engine.
@@ -121,7 +121,7 @@ class CallingThread:
         timeout: float | None = None,
     ) -> object:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
-        if is_plain and not self._clerk.watches_reads:
+        if is_plain and not self._hints.tracks_reads:
             row = reject_file_head(
                 key, self._run(self._engine, Pending(self._unsent, encode_key(key)), timeout)
             )
@@ -141,7 +141,10 @@ class CallingThread:
         timeout: float | None = None,
     ) -> Row:
         clerk = self._clerk
-        if reading(consistency, max_age).consistency is not _LINEARIZABLE or clerk.watches_reads:
+        if (
+            reading(consistency, max_age).consistency is not _LINEARIZABLE
+            or self._hints.tracks_reads
+        ):
             return self._on_loop(
                 clerk.get_row,
                 key,
@@ -154,7 +157,7 @@ class CallingThread:
         pending.read_session = check_session(session, self._cluster)
         return reject_file_head(key, self._run(self._engine, pending, timeout))
 
-    def row_of(self, key: bytes) -> Row:
+    def read_row(self, key: bytes) -> Row:
         row: Row = self._run(self._engine, Pending(self._unsent, key), None)
         return row
 
@@ -252,7 +255,7 @@ class CallingThread:
                 self._unsent, op, key, value, if_version, once, session, self._cluster
             )
             version: Version = self._run(self._engine, pending, timeout)
-            self._clerk.remember(pending.key, version, op is _DELETE)
+            self._hints.record_write(pending.key, version, op is _DELETE)
             return version
         one, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
@@ -260,7 +263,7 @@ class CallingThread:
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise
-        self._clerk.remember(one.key, version, False)
+        self._hints.record_write(one.key, version, False)
         return version
 
     def _transact(
@@ -380,7 +383,7 @@ class CallingThread:
     # On the event loop
 
     async def _engine_for(self, one: Write) -> Operations:
-        return self._clerk.engine_for((one,))
+        return self._clerk._internals.engine_for((one,))
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

@@ -6,15 +6,15 @@ This module contains the public methods, which only validate their arguments and
   possible outcomes.
 - `Transactions`, a subclass of `Operations` with its own links, runs transactions. `TtlClient`
   runs TTL operations on such an engine.
+- `ClientInternals` (`internals.py`) owns these engines, and has the operations that only shardkv's
+  own components use. `HintedClient` (`hinted_client.py`) runs requests with `consistency="one"`.
 - Listings, views, watches, caches, leases, locks and files each have their own module.
 
 `shardkv/consistency.py` describes the consistency levels of reads.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import starmap
@@ -23,10 +23,9 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
 from labrpc.transport import Address, Transport
-from shardctrler.types import ShardConfig, ShardId
+from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import (
     build_write,
-    build_write_with_ttl,
     check_idempotency_key,
     check_session,
     check_version,
@@ -41,31 +40,25 @@ from shardkv.client.engine.arguments import (
     to_ttl_ms,
 )
 from shardkv.client.engine.cluster_view import Controller
-from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX, Tracer
+from shardkv.client.internals import ClientInternals
 from shardkv.client.listing import ListPage, ReadArguments
+from shardkv.client.moved_members import WithMovedMembers, without_moved
 from shardkv.client.selection import select
-from shardkv.client.txn.key_queues import KeyQueues
-from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
+from shardkv.client.txn.optimistic import Transaction, transact
 from shardkv.client.txn.snapshots import snapshot
 from shardkv.client.txn.transaction import (
-    AnchoredPending,
-    Write,
-    build_transaction,
     to_operations,
     to_wire_check,
     to_wire_write,
 )
-from shardkv.client.txn.transaction_link import TransactionLink
-from shardkv.client.txn.transactions import Transactions
 from shardkv.consistency import (
     ALL,
     ONE,
-    STALE_SECONDS_MAX,
     Consistency,
     allows_hinted_write,
     reading,
@@ -73,16 +66,13 @@ from shardkv.consistency import (
 from shardkv.coordination import Holder
 from shardkv.errors import (
     InvalidArgument,
-    NotAllowed,
     NotOneShard,
     OutcomeUnknown,
     ShardKVError,
-    Unavailable,
 )
 from shardkv.file_errors import IsAFile
 from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.commands import (
-    WHOLE_SECOND_MS,
     BatchWrite,
     Check,
     CheckKind,
@@ -91,18 +81,13 @@ from shardkv.protocol.commands import (
     Part,
     check_batch,
     check_transaction,
-    needs_fine_grained_ttl,
 )
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.hinted_handoff import (
     HintedOp,
-    HintedReply,
-    HintedStatus,
-    HintedWriteResult,
     original_of,
     sibling_prefix,
 )
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, RowWithTtl, TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing
 from shardkv.transactions import Add, Checked, Done, Written
@@ -110,24 +95,17 @@ from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
-    from shardkv.client.hint_nodes import HintNodes
     from shardkv.client.key_range import KeyRange
-    from shardkv.client.own_writes import Acknowledged
-    from shardkv.client.range_delete import RangeDeleteEngine
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
     from shardkv.client.replica_waits import ReplicaWaits
-    from shardkv.client.row_delete import DeleteRows
-    from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
-    from shardkv.client.user_keys import UserLists
     from shardkv.client.views.async_view import View
     from shardkv.client.views.codecs import Codec
-    from shardkv.client.watches import Watch, Watches
+    from shardkv.client.watches import Watch
     from shardkv.interchange.rows import ExportResult, ImportResult
-    from shardkv.protocol.locks import QueueStatus
 
 __all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller"]
 
@@ -138,27 +116,14 @@ T = TypeVar("T")
 
 CONCURRENT_KEYS_MAX: Final = 1_024
 """Maximum number of operations that `get_many` and `put_many` have in flight."""
-CONCURRENT_RENEWALS_MAX: Final = 64
-"""Maximum number of concurrent commands that renew or set TTLs.
-
-With long keys each is about 512 KiB, and a client limits its bytes in flight
-(`OPERATIONS_BYTES_MAX`).
-"""
-ACKNOWLEDGED_MAX: Final = 4_096
-"""Number of recent ordinary writes that a later hinted write of this client can supersede."""
 LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
 CACHE_SECONDS: Final = 10.0
-_KEYS_ONLY: Final = ReadArguments(False, Consistency.LINEARIZABLE, None)
-_ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 
-HintSender = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
-"""The signature of `HintNodes.request`."""
 
-
-class Clerk:
+class Clerk(metaclass=WithMovedMembers):
     """An asyncio client for an embedded store or a cluster.
 
     `shardkv.aio.open` and `shardkv.aio.connect` return this class, which is exported as
@@ -219,31 +184,22 @@ class Clerk:
             tracer=tracer,
         )
         self._operations.shared.new_transport = questions
-        self._default_timeout = timeout
         self._cluster = cluster
-        self._routing = routing
-        self._new_transport = questions
-        self._nodes = nodes
-        self.clock = clock or self._loop.time
-        self.rng = rng
-        self.turns = KeyQueues()
-        """Queues in which this client's transaction functions wait for contended keys."""
-        # Each of these is created on first use.
-        self._txn: dict[str, Transactions] = {}  # By RPC method.
-        self._ttl: dict[str, TtlClient] = {}  # By RPC method.
-        self._range_deletes: RangeDeleteEngine | None = None
-        self._replica_waits: ReplicaWaits | None = None
-        self._user_lists: UserLists | None = None
-        self._watches: Watches | None = None
-        self._hint_nodes: HintNodes | None = None
-        self._hint_sender: HintSender | None = None
-        self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
-        self._close_owner: Callable[[], Awaitable[object]] | None = None
-        self._compact: Callable[[float | None], Awaitable[int]] | None = None
+        self._internals = ClientInternals(
+            self._operations,
+            rng=rng,
+            routing=routing,
+            timeout=timeout,
+            cluster=cluster,
+            nodes=nodes,
+            clock=clock,
+        )
+        self._hints = self._internals.hints
+        self._acknowledged = self._hints.acknowledged
+        self._replica_waits: ReplicaWaits | None = None  # Created on first use.
 
-    def compacts_with(self, compact: Callable[[float | None], Awaitable[int]]) -> None:
-        """Register the implementation of `compact`, which only an embedded store has."""
-        self._compact = compact
+    def __dir__(self) -> Iterable[str]:
+        return without_moved(super().__dir__())
 
     async def compact(self, *, timeout: float | None = None) -> int:
         """Free the disk space of deleted data in an embedded store now.
@@ -262,18 +218,11 @@ class Clerk:
             Unavailable: The timeout expired, in which case the compaction continues, or the disk
                 has too little free space to compact everything.
         """
-        if self._compact is None:
+        if self._internals.compactor is None:
             raise InvalidArgument(
                 "only an embedded store can be compacted by its client; run `shardkv ctl compact`"
             )
-        return await self._compact(timeout)
-
-    def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
-        """Register a callback that `close` runs to close the resources that own this client.
-
-        The callback must be idempotent, and must call `stop` instead of `close`.
-        """
-        self._close_owner = whole
+        return await self._internals.compactor(timeout)
 
     async def aclose(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect.
@@ -284,33 +233,9 @@ class Clerk:
 
     async def close(self) -> None:
         """Close the store. This is the same as `aclose`."""
-        if self._close_owner is not None:
-            await self._close_owner()
-        await self.stop()
-
-    async def stop(self, failure: ShardKVError | None = None) -> None:
-        """Fail pending operations as if they had timed out, and stop the client's tasks.
-
-        The resources that own this client stay open.
-
-        Args:
-            failure: Why the client stops, unless the program closed it. Watches raise this error.
-        """
-        ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
-        for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
-            if client is not None:
-                await client.close()
-        self._operations.stop()
-        if self._watches is not None:
-            await self._watches.close(failure)
-        if self._hint_nodes is not None:
-            await self._hint_nodes.close()
-        await self._operations.close()
-
-    @property
-    def config(self) -> ShardConfig | None:
-        """The configuration used for routing, or None before the first operation."""
-        return self._operations.config
+        if self._internals.close_callback is not None:
+            await self._internals.close_callback()
+        await self._internals.stop()
 
     # Reads and writes
 
@@ -397,17 +322,15 @@ class Clerk:
             name = encode_key(key)
             pending = ReadPending(future, name, how, check_session(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
-                reply = await self.at_one_node(HintedOp.GET, name, None, timeout)
+                reply = await self._hints.request(HintedOp.GET, name, None, timeout)
                 if reply is not None:
                     return reject_file_head(key, Row(reply.value, reply.version))
         row: Row
-        if self._hint_nodes is None:
+        if self._hints.hint_nodes is None:
             row = await self._operations.run(pending, timeout)
         else:
-            row = await self._hint_nodes.own_writes.track_read(
-                encode_key(key), self._operations.run(pending, timeout)
-            )
-        if row[0] is not None and row[0].startswith(HEAD):
+            row = await self._hints.read_from_group(encode_key(key), pending, timeout)
+        if (value := row[0]) is not None and value.startswith(HEAD):
             raise IsAFile(encode_key(key))
         return row
 
@@ -465,13 +388,13 @@ class Clerk:
             once = check_idempotency_key(idempotency_key, once)
         if consistency is not None:
             if allows_hinted_write(consistency, ttl, if_version, session, once):
-                written = await self.write_or_keep(key, to_bytes(value, "value"), timeout=timeout)
+                written = await self._hints.write(key, to_bytes(value, "value"), timeout)
                 return written.version
             if consistency == ALL:
                 put = partial(self.put, ttl=ttl, if_version=if_version, session=session, once=once)
                 return await self._write_to_all(key, partial(put, key, value), timeout)
         if ttl is not None:
-            return await self._write_one_with_ttl(
+            return await self._internals.write_one_with_ttl(
                 _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
             )
         future = self._loop.create_future()
@@ -502,7 +425,7 @@ class Clerk:
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
         if ttl is not None:
-            return await self._write_one_with_ttl(
+            return await self._internals.write_one_with_ttl(
                 Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
             )
         future = self._loop.create_future()
@@ -531,7 +454,7 @@ class Clerk:
             once = check_idempotency_key(idempotency_key, once)
         if consistency is not None:
             if allows_hinted_write(consistency, if_version, session, once):
-                await self.write_or_keep(key, None, timeout=timeout)
+                await self._hints.write(key, None, timeout)
                 return
             if consistency == ALL:
                 delete = partial(self.delete, if_version=if_version, session=session, once=once)
@@ -653,7 +576,7 @@ class Clerk:
         writes = tuple([_batch_write(at, each) for at, each in enumerate(given)])
         check_batch(writes)
         if any(write.ttl_ms is not None for write in writes):
-            return await self._write_with_ttls(writes, session, once, timeout)
+            return await self._internals.write_with_ttls(writes, session, once, timeout)
         pending = BatchPending(self._loop.create_future(), writes, idempotency_digest(once))
         pending.read_session = check_session(session, self._cluster)
         started = self._loop.time()
@@ -663,10 +586,10 @@ class Clerk:
             if once is not None:
                 raise
         else:
-            return self._remember_writes(writes, versions)
+            return self._hints.record_writes(writes, versions)
         left = self._operations.resolve_timeout(timeout) - (self._loop.time() - started)
-        done = await self._transact((), writes, session, left)
-        return self._remember_writes(writes, done.versions)
+        done = await self._internals.transact((), writes, session, left)
+        return self._hints.record_writes(writes, done.versions)
 
     async def wait_for_replicas(
         self, keys: Iterable[bytes | str], *, timeout: float | None = None
@@ -876,58 +799,6 @@ class Clerk:
 
         return await merge(self.txn, encode_key(key), value, copies, if_version, timeout)
 
-    async def write_or_keep(
-        self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
-    ) -> HintedWriteResult:
-        """Put a key, or delete it if `value` is None, with `consistency="one"`.
-
-        The result names the node that stores the write if it was hinted.
-        """
-        op, hinted_op = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
-        future = self._loop.create_future()
-        content = b"" if value is None else value
-        pending = build_write(future, op, key, content, None, None, None, self._cluster)
-        data = None if value is None else pending.value
-        reply = await self.at_one_node(hinted_op, encode_key(key), data, timeout)
-        if reply is None:
-            writing, nodes = self._operations.run(pending, timeout), self._hint_nodes
-            if nodes is not None and not nodes.knows_prefixes:  # The key may accept hinted writes.
-                done = await nodes.own_writes.write_directly(encode_key(key), data, writing)
-            else:
-                done = await writing
-                self.remember(pending.key, done, value is None)
-            return HintedWriteResult(Version(0) if value is None else done)
-        return HintedWriteResult(
-            reply.version, reply.node if reply.status is HintedStatus.HINTED else ""
-        )
-
-    def set_hint_node(self, node: HintSender) -> None:
-        """Send all `consistency="one"` requests to this node instead of searching for one."""
-        self._hint_sender = node
-
-    async def at_one_node(
-        self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
-    ) -> HintedReply | None:
-        """Send a read or write that needs no quorum to a single node.
-
-        Returns:
-            The response, or None if the caller must use the key's group (see `HintNodes.request`).
-        """
-        self._operations.check_open()
-        seconds = self._operations.resolve_timeout(timeout)
-        if self._hint_sender is None and self._nodes is not None:
-            from shardkv.client.hint_nodes import HintNodes  # Imported on first use.
-            from shardkv.client.own_writes import OwnWrites
-
-            own = OwnWrites(self._acknowledged, self.rng)
-            self._hint_nodes = HintNodes(self._operations.network.transport, self._nodes, own)
-            self._hint_sender = self._hint_nodes.request
-        if self._hint_sender is None or not seconds > 0:
-            return None
-        if self._hint_nodes is not None:  # A failover needs more nodes than the initial endpoints.
-            self._operations.discover_nodes()
-        return await self._hint_sender(act, key, value, seconds)
-
     # Transactions
 
     async def txn(
@@ -968,8 +839,8 @@ class Clerk:
         """
         conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
-        done = await self._transact(conditions, changes, session, timeout)
-        self._remember_writes(changes, done.versions)
+        done = await self._internals.transact(conditions, changes, session, timeout)
+        self._hints.record_writes(changes, done.versions)
         return done
 
     async def add(
@@ -992,7 +863,7 @@ class Clerk:
         """
         try:
             one = to_wire_write(0, Add(key, number, ttl=ttl))
-            done = await self._transact((), (one,), session, timeout)
+            done = await self._internals.transact((), (one,), session, timeout)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise
@@ -1057,7 +928,7 @@ class Clerk:
         # A snapshot is subject to a transaction's size limits.
         checks = tuple(Check(CheckKind.VERSION, name, None) for name in names.values())
         check_transaction([Part(ShardId(0), checks, ())])
-        read_locked = self.engine_for(()).snapshot
+        read_locked = self._internals.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
 
@@ -1108,7 +979,7 @@ class Clerk:
         after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
         how = ReadArguments(values, consistency, max_age, session, timeout)
-        return await self._lists.page(selection, after, token, limit, how)
+        return await self._internals.lists.page(selection, after, token, limit, how)
 
     def list(
         self,
@@ -1162,20 +1033,7 @@ class Clerk:
         after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
         how = ReadArguments(values, consistency, max_age, session, timeout)
-        return self._lists.rows(selection, after, limit, how)
-
-    def list_for_export(
-        self,
-        prefix: bytes,
-        *,
-        consistency: Consistency | str = Consistency.LINEARIZABLE,
-        max_age: float | None = None,
-    ) -> AsyncIterator[Listed]:
-        """Like `list` with values, but yield a `PermanentRow` for a key known to have no TTL."""
-        from shardkv.client.export_listing import list_for_export
-
-        options = self._lists.options(select(prefix), ReadArguments(True, consistency, max_age))
-        return list_for_export(self._lists, options)
+        return self._internals.lists.rows(selection, after, limit, how)
 
     async def count(
         self,
@@ -1211,7 +1069,9 @@ class Clerk:
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
         options = ReadArguments(False, consistency, max_age, session, timeout)
-        return await self._lists.count(selection, self._lists.options(selection, options))
+        return await self._internals.lists.count(
+            selection, self._internals.lists.options(selection, options)
+        )
 
     async def usage(
         self,
@@ -1294,7 +1154,7 @@ class Clerk:
         However, for a few seconds after a leader election or shard migration, such a key is
         reported with 0.0 seconds left. The errors are the same as for `get`.
         """
-        ttl_result = await self.get_ttl(key, timeout=timeout)
+        ttl_result = await self._internals.get_ttl(key, timeout=timeout)
         return None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
 
     async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Living:
@@ -1304,7 +1164,7 @@ class Clerk:
         returns an expired key. The errors are the same as for `get`.
         """
         name = encode_key(key)
-        row = await self._ttl_client(is_fine=True).get_with_ttl(name, timeout)
+        row = await self._internals.ttl_client(is_fine=True).get_with_ttl(name, timeout)
         if is_head(row.value):
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
@@ -1328,14 +1188,14 @@ class Clerk:
         Returns:
             True if the key exists, and False otherwise.
         """
-        return await self._set_ttl(encode_key(key), new_ttl_ms(ttl), timeout)
+        return await self._internals.set_ttl(encode_key(key), new_ttl_ms(ttl), timeout)
 
     async def persist(self, key: bytes | str, *, timeout: float | None = None) -> bool:
         """Remove the TTL of a key, and return whether the key exists.
 
         The value and version do not change. The errors are the same as for `put`.
         """
-        return await self._set_ttl(encode_key(key), 0, timeout)
+        return await self._internals.set_ttl(encode_key(key), 0, timeout)
 
     async def renew(
         self, keys: Mapping[Key, Version], *, timeout: float | None = None
@@ -1355,7 +1215,9 @@ class Clerk:
         expected = to_dict(keys, "keys", "{key: version}")
         given = {encode_key(key): key for key in expected}
         versions = {name: expected[key] for name, key in given.items()}
-        gone = await self._call_per_shard(versions, RENEW_KEYS_MAX, timeout, self.renew_ttls)
+        gone = await self._internals.call_per_shard(
+            versions, RENEW_KEYS_MAX, timeout, self._internals.renew_ttls
+        )
         return [given[name] for name in gone]
 
     # Views, watches, caches, leases, locks and files
@@ -1448,14 +1310,7 @@ class Clerk:
             PermissionDenied: The user may not watch these keys. This also ends a running watch.
             IncompatibleCluster: The cluster was replaced. This also ends a running watch.
         """
-        self._operations.check_open()
-        if self._watches is None:
-            from shardkv.client.watches import WatchContext, Watches  # Imported on first use.
-
-            context = WatchContext(self._operations.network, self.row_of, self._routing, self.rng)
-            seconds = self._operations.resolve_timeout(None)
-            self._watches = Watches(context, seconds, self._new_transport)
-        return self._watches.watch(prefix, key, existing, timeout)
+        return self._internals.watches().watch(prefix, key, existing, timeout)
 
     def cache(
         self, prefix: bytes | str, *, mib: float = CACHE_MIB, max_age: float = CACHE_SECONDS
@@ -1545,7 +1400,7 @@ class Clerk:
         from shardkv.client.recipes.files import Files  # Imported on first use.
         from shardkv.client.wall_clock import wall_ms
 
-        return Files(self, wall_ms, self.rng)
+        return Files(self, wall_ms, self._internals.rng)
 
     async def import_file(
         self,
@@ -1650,186 +1505,6 @@ class Clerk:
         """
         return ReadSession(self._cluster, token)
 
-    # Internal methods for the gateways and recipes. `shardkv/public_api.py` lists the public ones.
-
-    async def check_cluster(self) -> None:
-        """Ask the controller whether this client's cluster still runs at its addresses.
-
-        Raises:
-            IncompatibleCluster: The nodes have been rejecting this client for some seconds.
-        """
-        with suppress(NotAllowed):  # Only the client's own cluster checks its permissions.
-            await self._operations.network.view(True, False)
-
-    async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
-        """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`.
-
-        This is the read on which the store's own decisions rest, so it never relies on a read
-        lease, and thus on clocks: a leader confirms every read in a session with a quorum.
-        """
-        pending = Pending(self._loop.create_future(), encode_key(key))
-        pending.read_session = ReadSession(self._cluster)
-        row: Row = await self._operations.run(pending, timeout)
-        return row
-
-    async def list_stored(
-        self, prefix: bytes = b"", *, limit: int | None = None, values: bool = False
-    ) -> AsyncIterator[Listed]:
-        """Like `list`, but include internal rows other than those of files."""
-        selection = select(prefix)
-        options = self._lists.options(selection, _KEYS_ONLY._replace(values=values))
-        async for rows in self._lists.stored_chunks(selection, options, None, limit):
-            for row in rows:
-                yield row
-
-    async def is_internal(self, key: bytes, value: bytes) -> bool:
-        """Return whether a row that has just been read is one that bulk operations leave out."""
-        return await self._lists.is_internal(
-            key, value, self._lists.options(select(b""), _KEYS_ONLY)
-        )
-
-    async def count_deletable(self, keys: "KeyRange", timeout: float | None) -> int:
-        """Return how many keys a range delete would delete."""
-        selection = select(*keys)
-        options = self._lists.options(selection, _KEYS_ONLY._replace(timeout=timeout))
-        return await self._lists.count(selection, options, keys.deletes)
-
-    async def delete_listed(
-        self, keys: "KeyRange", delete: "DeleteRows", timeout: float | None
-    ) -> None:
-        """Delete what a range delete would, but pass the users' keys to `delete` in batches."""
-        from shardkv.client.row_delete import RowDeleter  # Imported on first use.
-
-        await RowDeleter(self, self._lists, keys, delete, timeout).delete_all()
-
-    async def near_row_of(self, key: bytes, timeout: float | None = None) -> Row:
-        """Read a key as `row_of` does, but from any replica however stale. For write-once keys."""
-        pending = ReadPending(self._loop.create_future(), encode_key(key), _ANY_AGE, None)
-        row: Row = await self._operations.run(pending, timeout)
-        return row
-
-    def start_get(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """Start a `get_with_ttl` that also accepts files, and return its future.
-
-        Gateways use this to run many requests without a task for each.
-        """
-        # `submit` checks that the engine is open.
-        client = self._ttl.get(KV_4) or self._ttl_client(is_fine=True)
-        return client.submit_get_with_ttl(encode_key(key))
-
-    def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """Start a `get_ttl` request and return its future, as `start_get` does."""
-        return self._ttl_client().submit_get_ttl(encode_key(key))
-
-    def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
-        """Start a `put` and return its future, as `start_get` does."""
-        future = self._loop.create_future()
-        pending = build_write(future, _PUT, key, value, None, None, None, self._cluster)
-        pending.expects_more = True
-        return self._operations.submit(pending, None)
-
-    async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: Version | None, timeout: float | None
-    ) -> Version:
-        """Put a key using the TTL command format, which nodes of older versions do not accept."""
-        write = BatchWrite(Op.PUT, key, value, if_version)
-        (version,) = await self._write_with_ttls((write,), None, None, timeout)
-        return version
-
-    async def txn_at(
-        self,
-        home: bytes,
-        checks: Sequence[Checked],
-        writes: Sequence[Written],
-        timeout: float | None,
-    ) -> Done:
-        """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
-        conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
-        changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
-        pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
-        if pending.is_large:
-            return await self._transaction_client(KV_6).transact(pending, timeout)
-        client = self._ttl_client(needs_fine_grained_ttl(changes))
-        return await client.engine.transact(pending, timeout)
-
-    async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
-        """Wait up to `seconds` for a key to reach the head of its queue, and return its status.
-
-        See `protocol/locks.py`.
-        """
-        from shardkv.protocol.locks import QueueStatus
-
-        client = self._ttl.get(KV_3)
-        return await client.queue_status(prefix, key, seconds) if client else QueueStatus.UNKNOWN
-
-    def shard_of(self, key: bytes) -> ShardId:
-        """Return the shard of a key that this client has written."""
-        routing = self._operations.shared.view.routing
-        assert routing is not None, "an earlier write must have set the routing"
-        return routing(key)
-
-    async def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
-        """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
-        return await self._ttl_client().get_ttl(encode_key(key), timeout)
-
-    async def renew_ttls(
-        self, keys: Mapping[bytes, Version], timeout: float | None = None
-    ) -> Sequence[bytes]:
-        """Restart the TTLs of keys in one shard, each only if it still has the given version.
-
-        Returns:
-            The keys that were not renewed because they no longer exist or were overwritten.
-        """
-        return await self._ttl_client().renew_ttls(keys, timeout)
-
-    async def set_ttls(
-        self,
-        keys: Mapping[bytes, Version],
-        ms: int | None,
-        *,
-        at_once: int = RENEW_KEYS_MAX,
-        timeout: float | None = None,
-    ) -> Sequence[bytes]:
-        """Set the TTL of each key, if it still has the given version.
-
-        If a shard fails, its error is raised as by `put`, and other shards may have been updated.
-
-        Args:
-            keys: The expected version of each key. 0 matches any version.
-            ms: The new TTL in milliseconds. 0 removes the TTL, and None restarts an existing TTL.
-            at_once: The number of keys per command. For keys without an expected version, the
-                replicas read all of a command's rows in one step.
-
-        Returns:
-            The keys that were not updated because they no longer exist or were overwritten.
-        """
-        client = self._ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
-        return await self._call_per_shard(
-            keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
-        )
-
-    def retry_policy(self, timeout: float | None) -> RetryPolicy:
-        """Return the retry policy for an operation with this timeout. Thread-safe."""
-        seconds = positive_seconds(self._operations.resolve_timeout(timeout))
-        return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
-
-    # Thread-safe methods for blocking calls (`calling_thread.py`)
-
-    @property
-    def engine(self) -> Operations:
-        """The engine for plain reads and writes."""
-        return self._operations
-
-    @property
-    def watches_reads(self) -> bool:
-        """Whether `OwnWrites` must see every read, because this client has used hinted writes."""
-        return self._hint_nodes is not None
-
-    def remember(self, key: bytes | None, version: Version, is_delete: bool) -> None:
-        """Record an acknowledged write for `OwnWrites`, except a delete that left no tombstone."""
-        if version:
-            self._acknowledged.append((key, version, is_delete))
-
     # Implementation
 
     def _write_to_all(
@@ -1840,59 +1515,6 @@ class Clerk:
         seconds = self._operations.resolve_timeout(timeout)
         return write_to_all(self, (key,), write(timeout=seconds), seconds)
 
-    def _transact(
-        self,
-        checks: tuple[Check, ...],
-        writes: tuple[Write, ...],
-        session: ReadSession | None,
-        timeout: float | None,
-    ) -> Awaitable[Done]:
-        pending = build_transaction(self._loop.create_future(), checks, writes)
-        client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
-        pending.read_session = check_session(session, self._cluster)
-        return client.transact(pending, timeout)
-
-    def engine_for(self, writes: Sequence[Write]) -> Transactions:
-        """Return the engine for a transaction with these writes."""
-        if [write for write in writes if write.ttl_ms is not None]:
-            return self._ttl_client(needs_fine_grained_ttl(writes)).engine
-        return self._transaction_client(KV_2)
-
-    async def read_locked(
-        self,
-        exists: Mapping[bytes, bool],
-        read: Callable[[], Awaitable[object]],
-        *,
-        timeout: float | None = None,
-    ) -> None:
-        """Call `read` while no client can write these keys. It may be called more than once.
-
-        Args:
-            exists: The keys, and whether each is expected to exist.
-
-        Raises:
-            CheckFailed: An expectation was wrong. Other errors are as for `txn`.
-        """
-        checks = [Check(CheckKind.VERSION, key, None if exists[key] else 0) for key in exists]
-        pending = build_transaction(self._loop.create_future(), checks, ())
-        await self._transaction_client(KV_6).transact_large(pending, timeout, read)
-
-    def _transaction_client(self, method: str) -> Transactions:
-        """Return the engine for small (`KV_2`) or large (`KV_6`) transactions."""
-        self._operations.check_open()
-        if method not in self._txn:
-            self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
-        return self._txn[method]
-
-    @property
-    def _lists(self) -> "UserLists":
-        if self._user_lists is None:
-            from shardkv.client.user_keys import UserLists  # Imported on first use.
-
-            network = self._operations.network
-            self._user_lists = UserLists(network, self._routing, self._default_timeout)
-        return self._user_lists
-
     def _delete_all(
         self,
         keys: "KeyRange",
@@ -1900,113 +1522,13 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[int]:
-        from shardkv.client.range_delete import RangeDelete, RangeDeleteEngine
+        from shardkv.client.range_delete import RangeDelete  # Imported on first use.
 
-        self._operations.check_open()
-        if self._range_deletes is None:
-            self._range_deletes = self._operations.sibling_engine(RangeDeleteEngine)
+        engine = self._internals.range_delete_engine()
         session = check_session(session, self._cluster)
-        engine = self._range_deletes
-        return RangeDelete(engine, self, self._lists, keys, progress, session, timeout).run()
-
-    def _ttl_client(self, is_fine: bool = False) -> "TtlClient":
-        """Return the client for TTL operations, or for those that need feature level 4."""
-        self._operations.check_open()
-        method = KV_4 if is_fine else KV_3
-        if method not in self._ttl:
-            from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
-
-            self._ttl[method] = TtlClient(self.engine.sibling_engine(Transactions, method, TtlLink))
-        return self._ttl[method]
-
-    async def _write_one_with_ttl(
-        self,
-        op: Op,
-        key: bytes | str,
-        value: bytes | str,
-        ttl: float | timedelta | Keep,
-        if_version: int | None,
-        *,
-        session: ReadSession | None,
-        once: IdempotencyKey | str | bytes | None,
-        timeout: float | None,
-    ) -> Version:
-        """Write a single key with a TTL."""
-        write, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
-        try:
-            (version,) = await self._write_with_ttls((write,), session, token, timeout)
-        except ShardKVError as error:
-            error.operation = None  # A single write needs no index.
-            raise
-        return version
-
-    async def _write_with_ttls(
-        self,
-        writes: tuple[BatchWrite, ...],
-        session: ReadSession | None,
-        once: IdempotencyKey | str | bytes | None,
-        timeout: float | None,
-    ) -> Sequence[Version]:
-        """Atomically apply writes, some of which set a TTL."""
-        check_transaction([Part(ShardId(0), (), writes)])
-        client = self._ttl_client(needs_fine_grained_ttl(writes))
-        session = check_session(session, self._cluster)
-        done = await client.write(writes, idempotency_digest(once), session, timeout)
-        return self._remember_writes(writes, done.versions)
-
-    def _remember_writes(
-        self, writes: Sequence[Write], versions: Sequence[int]
-    ) -> Sequence[Version]:
-        """Remember acknowledged writes for `OwnWrites`, and return their versions."""
-        results = [Version(each) for each in versions]
-        pairs = zip(writes, results, strict=True)
-        self._acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
-        return results
-
-    async def _set_ttl(self, key: bytes, ms: int, timeout: float | None) -> bool:
-        retry_policy = self.retry_policy(timeout)
-        for _ in retry_policy.attempts():
-            version = (await self.get_ttl(key, timeout=retry_policy.remaining)).version
-            if not version:
-                return False
-            if not await self.set_ttls({key: version}, ms, timeout=retry_policy.remaining):
-                return True
-        raise Unavailable(
-            "timed out changing the TTL because the key kept being overwritten; it has the "
-            "TTL of the latest write. Retry with a longer timeout"
-        )
-
-    async def _call_per_shard(
-        self,
-        keys: Mapping[bytes, Version],
-        chunk_size: int,
-        timeout: float | None,
-        call: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
-    ) -> Sequence[bytes]:
-        """Call `call` for each shard's keys in chunks, and concatenate the results.
-
-        After a failure, no more chunks are sent, and the error is raised when the calls in flight
-        have finished.
-
-        Args:
-            call: Called with a chunk and the remaining seconds.
-        """
-        retry_policy = self.retry_policy(timeout)
-        routing = await self._operations.routing(timeout)
-        by_shard: dict[ShardId, list[bytes]] = {}
-        for name in keys:
-            by_shard.setdefault(routing(name), []).append(name)
-        parts = [
-            {name: keys[name] for name in names[at : at + chunk_size]}
-            for names in by_shard.values()
-            for at in range(0, len(names), chunk_size)
-        ]
-        results: list[bytes] = []
-        for begin in range(0, len(parts), CONCURRENT_RENEWALS_MAX):
-            wave = parts[begin : begin + CONCURRENT_RENEWALS_MAX]
-            for gone in await gather_all(call(part, retry_policy.remaining) for part in wave):
-                results += gone
-        return results
+        return RangeDelete(
+            engine, self, self._internals.lists, keys, progress, session, timeout
+        ).run()
 
 
 async def for_each_key(

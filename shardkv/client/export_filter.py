@@ -65,4 +65,4 @@ class ExportFilter:
 async def collection_home(store: RowClassifier, key: bytes, value: bytes) -> bytes | None:
     """Return the home if a stored row is a segment or a home, rather than only named like one."""
     home = home_of_key(key)
-    return home if home is not None and await store.is_internal(key, value) else None
+    return home if home is not None and await store._internals.is_internal(key, value) else None

@@ -15,7 +15,7 @@ from shardkv.protocol.lists import Listed
 
 
 async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[Listed]:
-    """See `Clerk.list_for_export`."""
+    """See `ClientInternals.list_for_export`."""
     pages = ExportFetcher(lists.network, options)
     shards = await lists.shards_of(pages, options.prefix)
     async for rows in scan_visible(pages, shards, options.prefix):

@@ -211,7 +211,7 @@ async def with_ttls(store: ExportSource, rows: AsyncIterator[Listed]) -> AsyncIt
 async def _current_rows(store: ExportSource, page: Sequence[Listed]) -> list[RowToExport]:
     async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
         key = row.key
-        ttl_result = await store.get_ttl(key)
+        ttl_result = await store._internals.get_ttl(key)
         if ttl_result is NO_TTL or ttl_result.version == row.version:
             return RowToExport(
                 row, None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
@@ -224,7 +224,7 @@ async def _current_rows(store: ExportSource, page: Sequence[Listed]) -> list[Row
             with suppress(IsAFile):
                 value, version, ttl = await store.get_with_ttl(key)
                 return None if value is None else RowToExport(Listed(key, version, value), ttl)
-        value, version = await store.row_of(key)
+        value, version = await store._internals.read_row(key)
         return None if value is None else await current(Listed(key, version, value), is_reread=True)
 
     rereads = (current(row) for row in page if not isinstance(row, PermanentRow))
@@ -264,7 +264,9 @@ async def export_rows(
         out = open_output(place)
         stack.callback(out.discard)
         buffer = bytearray(writer.begin())
-        async for row, ttl in with_ttls(store, store.list_for_export(prefix, **read_options)):
+        async for row, ttl in with_ttls(
+            store, store._internals.list_for_export(prefix, **read_options)
+        ):
             assert row.value is not None, "exported rows must include values"
             if is_head(row.value):
                 skipped_files += 1

@@ -6,11 +6,15 @@ from typing import NamedTuple, Protocol
 from shardkv.protocol.internal_keys import is_deleted_with
 
 
+class RangeCounter(Protocol):
+    async def count_deletable(self, keys: "KeyRange", timeout: float | None) -> int: ...
+
+
 class RangeStore(Protocol):
     """The methods that `KeyRange` needs from a clerk or from its authorizing wrapper."""
 
     @property
-    def count_deletable(self) -> Callable[..., Awaitable[int]]: ...
+    def _internals(self) -> RangeCounter: ...
     @property
     def delete_prefix(self) -> Callable[..., Awaitable[int]]: ...
     @property
@@ -40,7 +44,7 @@ class KeyRange(NamedTuple):
         """Return how many keys `delete_in` would delete, for a dry run or a progress bar."""
         if self.is_empty:
             return 0
-        return await store.count_deletable(self, timeout)
+        return await store._internals.count_deletable(self, timeout)
 
     async def delete_in(
         self, store: RangeStore, progress: Callable[[int], object], timeout: float | None

@@ -14,7 +14,6 @@ performs no I/O.
 """
 
 from collections import deque
-from collections.abc import Awaitable
 from random import Random
 from typing import Final, NamedTuple
 
@@ -97,7 +96,7 @@ class OwnWrites:
             return reply._replace(
                 status=HintedStatus.DONE, value=before.row.value, version=before.row.version
             )
-        self._on_read(key, before, Row(reply.value, reply.version))
+        self.record_read(key, before, Row(reply.value, reply.version))
         return reply._replace(status=HintedStatus.DONE)
 
     def recall(self, key: bytes) -> HintedReply | None:
@@ -107,25 +106,7 @@ class OwnWrites:
             return None
         return HintedReply(HintedStatus.DONE, own.row.version, own.row.value)
 
-    async def write_directly(
-        self, key: bytes, value: bytes | None, writing: Awaitable[Version]
-    ) -> Version:
-        """Return and record the result of a write with `one` that goes to the key's group."""
-        own = self.begin_write(key)
-        done = await writing
-        base = Base(Version(0), done or own.base.position) if value is None else Base(done)
-        reply = HintedReply(HintedStatus.DONE, base.version, base=base)
-        self.record_ack(key, own.stamp, value, reply)
-        return done
-
-    async def track_read(self, key: bytes, reading: Awaitable[Row]) -> Row:
-        """Return and record the result of a read that goes to the key's group."""
-        before = self.last(key)
-        row = await reading
-        self._on_read(key, before, row)
-        return row
-
-    def _on_read(self, key: bytes, before: OwnWrite | None, row: Row) -> None:
+    def record_read(self, key: bytes, before: OwnWrite | None, row: Row) -> None:
         """Forget the client's last write if a read that began after it returned something else."""
         if before is None or self.last(key) is not before:
             return

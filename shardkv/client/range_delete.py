@@ -300,7 +300,7 @@ async def delete_and_report(
     Args:
         expected: The version that the key probably has.
     """
-    retry_policy = clerk.retry_policy(timeout)
+    retry_policy = clerk._internals.retry_policy(timeout)
     for _ in retry_policy.attempts():
         for _ in range(2):  # The first rejection reveals the version.
             try:

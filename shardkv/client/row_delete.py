@@ -67,7 +67,7 @@ class RowDeleter:
 
     async def delete_one(self, key: bytes) -> None:
         """Handle a row that a replica has left to the client."""
-        value, version = await self._store.row_of(key, self._timeout)
+        value, version = await self._store._internals.read_row(key, self._timeout)
         if value is not None:
             await self._delete_rows([Listed(key, version, value)])
 
@@ -104,15 +104,15 @@ class RowDeleter:
 
     async def _unused_home(self, home: bytes) -> tuple[Version, Delete] | None:
         """Take step 2. Return the transaction of step 3, or None if the segments must stay."""
-        owner, home_version = await self._store.row_of(home, self._timeout)
+        owner, home_version = await self._store._internals.read_row(home, self._timeout)
         if not owner or len(owner) > KEY_BYTES_MAX or not self._keys.contains(owner):
             return None
-        value, version = await self._store.row_of(owner, self._timeout)
+        value, version = await self._store._internals.read_row(owner, self._timeout)
         if _may_refer_to(value, home):
             return None
         # If another program has overwritten the home, the head is still at its first key.
         if (first := key_of_home(home)) not in (owner, b""):
-            value, _ = await self._store.row_of(first, self._timeout)
+            value, _ = await self._store._internals.read_row(first, self._timeout)
             if _may_refer_to(value, home):
                 return None
         return Version(owner, version), Delete(home, home_version)

@@ -88,7 +88,10 @@ class RowImporter:
         """
         borrowed: set[bytes] = set()
         for (key, head), line in self._survey.heads.items():
-            if self._if_absent and (await self._store.row_of(self._prefix + key)).version:
+            if (
+                self._if_absent
+                and (await self._store._internals.read_row(self._prefix + key)).version
+            ):
                 self._existing.add(key)
                 self._collections.setdefault(head.home, {})
                 continue
@@ -109,7 +112,7 @@ class RowImporter:
         """Survey the missing segments in the store. Return whether some were, and all exist."""
         missing = self._survey.missing(head)
         for name in sorted(segment_key(head.home, number) for number in missing):
-            value, _ = await self._store.row_of(name)
+            value, _ = await self._store._internals.read_row(name)
             if value is None or parse_segment(name, value) is None:
                 return False
             self._survey.add(name, value)
@@ -153,7 +156,7 @@ class RowImporter:
         if (why := omission_of(key, value, ttl)) is not None:
             return self._omit(why)
         if home_of_key(key) is not None:  # Without its segments, a home looks like any other row.
-            stored, _ = await self._store.row_of(key)
+            stored, _ = await self._store._internals.read_row(key)
             if stored is not None and await collection_home(self._store, key, stored):
                 return self._omit(Omission.SEGMENTS)
         if not self._if_absent:
@@ -223,7 +226,7 @@ class _NewCollection:
     ) -> None:
         self._if_version = Version(0) if if_absent else None
         self._store, self._key, self._head, self._in_store = store, key, head, in_store
-        self._home = new_home(key, store.rng)
+        self._home = new_home(key, store._internals.rng)
         self._home_version: int | None = None
         self._creating = asyncio.Lock()
         self._unstarted = needed
@@ -248,7 +251,7 @@ class _NewCollection:
             return True
         self._has_head, self._ttl = True, ttl
         for number in sorted(self._in_store):
-            value, _ = await self._store.row_of(segment_key(self._head.home, number))
+            value, _ = await self._store._internals.read_row(segment_key(self._head.home, number))
             if value is None:
                 raise self._segments_deleted("another client")
             await self.add_segment(number, value)
@@ -263,7 +266,9 @@ class _NewCollection:
         try:
             await self._store.txn((), [Put(home, key, self._home_version), head])
         except VersionMismatch:
-            is_home_intact = (await self._store.row_of(home)).version == self._home_version
+            is_home_intact = (
+                await self._store._internals.read_row(home)
+            ).version == self._home_version
             if self._if_version is None or not is_home_intact:
                 raise self._segments_deleted("garbage collection") from None
             return False  # The gateways collect the segments, as after an interrupted import.

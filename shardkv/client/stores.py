@@ -1,7 +1,8 @@
 """The protocols through which recipes, views and import/export use a client.
 
-`Clerk` creates these objects, so they cannot import it. It documents each method. Modules that
-the package exports import this one only for type checking, which keeps `import shardkv` fast.
+`Clerk` creates these objects, so they cannot import it. It and `ClientInternals` document each
+method. Modules that the package exports import this one only for type checking, which keeps
+`import shardkv` fast.
 """
 
 from collections.abc import (
@@ -21,7 +22,7 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
-from shardkv.client.txn.optimistic import Transaction, TransactionStore
+from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import Keep, Living, Row, Version
@@ -49,26 +50,48 @@ class ListArguments(TypedDict, total=False):
     values: bool
 
 
-class RowClassifier(Protocol):
+class ClassifierInternals(Protocol):
+    """The members of `ClientInternals` that recognize internal rows."""
+
     async def is_internal(self, key: bytes, value: bytes) -> bool: ...
+
+
+class RowClassifier(Protocol):
+    @property
+    def _internals(self) -> ClassifierInternals: ...
+
+
+class ExportInternals(ClassifierInternals, Protocol):
+    """The members of `ClientInternals` that an export needs."""
+
+    async def read_row(self, key: bytes) -> Row: ...
+    async def get_ttl(self, key: bytes) -> "TtlResult": ...
+    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
 
 
 class ExportSource(RowClassifier, Protocol):
     """What an export reads keys with. `shardkv/backup/reader.py` implements it too."""
 
-    async def row_of(self, key: bytes) -> Row: ...
+    @property
+    def _internals(self) -> ExportInternals: ...
+
     async def get_row(self, key: bytes) -> Row: ...
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]: ...
-    async def get_ttl(self, key: bytes) -> "TtlResult": ...
     async def get_with_ttl(self, key: bytes) -> Living: ...
-    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
     def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[Listed]: ...
+
+
+class KeyInternals(TransactionInternals, ClassifierInternals, Protocol):
+    """The members of `ClientInternals` that views, imports and range deletes need."""
+
+    rng: Random
 
 
 class KeyStore(TransactionStore, RowClassifier, Protocol):
     """Reads, writes, listings and watches."""
 
-    rng: Random
+    @property
+    def _internals(self) -> KeyInternals: ...
 
     async def put(
         self, key: Data, value: Data, *,
@@ -92,25 +115,33 @@ class KeyStore(TransactionStore, RowClassifier, Protocol):
     ) -> "Watch": ...  # fmt: skip
 
 
-class RecipeStore(KeyStore, Protocol):
-    """The additional members that caches, leases, locks and files need."""
+class RecipeInternals(KeyInternals, Protocol):
+    """The members of `ClientInternals` that caches, leases, locks and files need."""
 
     clock: Callable[[], float]
 
     @property
     def config(self) -> ShardConfig | None: ...
     def shard_of(self, key: bytes) -> ShardId: ...
-    async def shards_of(self, keys: Keys, *, timeout: Timeout) -> Sequence[ShardId]: ...
-    async def near_row_of(self, key: bytes, timeout: Timeout) -> Row: ...
+    async def read_stale_row(self, key: bytes, timeout: Timeout) -> Row: ...
     async def renew_ttls(self, keys: Versions, timeout: Timeout) -> Keys: ...
     async def set_ttls(self, keys: Versions, ms: int | None, *, timeout: Timeout) -> Keys: ...
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus": ...
     async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: Version | None, timeout: Timeout
     ) -> Version: ...
-    async def txn_at(
+    async def txn_with_home(
         self, home: bytes, checks: Sequence[Checked], writes: Sequence[Written], timeout: Timeout
     ) -> Done: ...
+
+
+class RecipeStore(KeyStore, Protocol):
+    """The additional members that caches, leases, locks and files need."""
+
+    @property
+    def _internals(self) -> RecipeInternals: ...
+
+    async def shards_of(self, keys: Keys, *, timeout: Timeout) -> Sequence[ShardId]: ...
 
 
 class ViewStore(KeyStore, Protocol):

@@ -509,7 +509,7 @@ class HintedWriteQueue:
 
     async def _resolve_conflict(self, key: bytes) -> KeyHints | None:
         """Make the head a sibling, unless the key already has the value that it would write."""
-        row = await self._clerk.row_of(key)
+        row = await self._clerk._internals.read_row(key)
         hints = self._hints[key]
         if row.value != hints.head.value:
             return writes.after_conflict(hints, self._rng.randbytes(ID_BYTES))

@@ -92,7 +92,7 @@ class NodeView:
         found = await self.key_state(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.key_state(key) is None:
             with suppress(ShardKVError):  # the cached write is still a valid result
-                row = await self._clerk.row_of(key, seconds)
+                row = await self._clerk._internals.read_row(key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
                     self._evict(key)
                     return found if reader.writer else _state_from_row(row)
@@ -119,7 +119,7 @@ class NodeView:
                 while (found := await self._peek_any(key, reader, old_nodes)) is None:
                     # A 0.3.0 node serves only ordinary stale reads, which lack the horizon. This
                     # read also refreshes the configuration if the shard has moved.
-                    row = await self._clerk.near_row_of(key)
+                    row = await self._clerk._internals.read_stale_row(key)
                     if old_nodes or not reader.writer:
                         return _state_from_row(row)
                     await asyncio.sleep(HEDGE_SECONDS)

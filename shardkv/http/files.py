@@ -268,7 +268,7 @@ async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[Reso
     A write is conditional on this version, so it replaces exactly the state that its preconditions
     were checked against.
     """
-    value, version = await clerk.row_of(key, seconds)
+    value, version = await clerk._internals.read_row(key, seconds)
     if value is None or not is_head(value):
         return ResourceState(is_free=not version), version
     head = decode_head(value)

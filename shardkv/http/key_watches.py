@@ -98,11 +98,11 @@ class KeyWatches:
         until = asyncio.get_running_loop().time() + seconds
         self._acquire_slot()
         try:
-            row = reject_file_head(key, await clerk.row_of(key, timeout))
+            row = reject_file_head(key, await clerk._internals.read_row(key, timeout))
             if condition.ends_long_poll(row.version):
                 return row
             async with clerk.watch(key=key, timeout=timeout) as watch:
-                row = reject_file_head(key, await clerk.row_of(key, timeout))
+                row = reject_file_head(key, await clerk._internals.read_row(key, timeout))
                 while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):

@@ -150,7 +150,7 @@ class KeyHandlers:
             and condition is UNCONDITIONAL
             and allows_hinted_write(ONE, idempotency, ttl, session)
         ):
-            result = await clerk.write_or_keep(key, value, timeout=timeout)
+            result = await clerk._internals.write_with_handoff(key, value, timeout=timeout)
             return hinted_write_reply(key, form, result, STORED, echoed)
 
         async def write(if_version: int | None, once: IdempotencyKey | None, timeout: float) -> int:
@@ -200,7 +200,7 @@ class KeyHandlers:
             and condition is UNCONDITIONAL
             and allows_hinted_write(ONE, idempotency, session)
         ):
-            result = await clerk.write_or_keep(key, None, timeout=timeout)
+            result = await clerk._internals.write_with_handoff(key, None, timeout=timeout)
             return hinted_write_reply(key, form, result, DELETED, None)
 
         async def write(
@@ -374,7 +374,7 @@ async def _conditional_write(
         return await write(condition.if_version, once, deadline.remaining)
     while True:
         # This also reads a file's version, because a write replaces a file.
-        row = await clerk.row_of(key, deadline.remaining)
+        row = await clerk._internals.read_row(key, deadline.remaining)
         if not condition.allows_write(row.version):
             raise VersionMismatch(row.version)
         try:

@@ -49,7 +49,7 @@ class TtlHandlers:
     async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
         key, timeout = parse_key_request(request)
-        ttl_result = await self._clerk(request.principal).get_ttl(key, timeout=timeout)
+        ttl_result = await self._clerk(request.principal)._internals.get_ttl(key, timeout=timeout)
         if not ttl_result.version:
             raise key_not_found()
         return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)

@@ -159,7 +159,7 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[C
             compaction=MEMORY_COMPACTION,
         )
         clerk = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
-        clerk.compacts_with(partial(compact_embedded, None))
+        clerk._internals.set_compactor(partial(compact_embedded, None))
         yield clerk
     finally:
         await run_shielded(closing.aclose())
@@ -234,7 +234,7 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
             compactor = Compactor.of(failures.host, databases)
             closing.push_async_callback(compactor.close)
             compactor.start()
-            clerk.compacts_with(partial(compact_embedded, compactor))
+            clerk._internals.set_compactor(partial(compact_embedded, compactor))
         yield clerk
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
@@ -285,7 +285,7 @@ async def _start_node(
     clerk = failures.clerk = Clerk(
         transport, assembly.client, rng=rng, timeout=timeout, cluster=storage.identity.cluster
     )
-    closing.push_async_callback(clerk.stop)
+    closing.push_async_callback(clerk._internals.stop)
     closing.push_async_callback(failures.wait_closed)
     return clerk
 
@@ -313,7 +313,7 @@ class _StorageFailureHandler:
             self.host.stop("the storage failed")
         if self.clerk is not None:
             closed = Closed("the store is closed because its storage failed; see the log")
-            self._closing.append(self._loop.create_task(self.clerk.stop(closed)))
+            self._closing.append(self._loop.create_task(self.clerk._internals.stop(closed)))
 
     async def wait_closed(self) -> None:
         """Wait until the shutdown started by `on_failure` has finished."""

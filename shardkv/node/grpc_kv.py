@@ -231,7 +231,9 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
-            result = await self._clerk.write_or_keep(request.key, request.value, timeout=timeout)
+            result = await self._clerk._internals.write_with_handoff(
+                request.key, request.value, timeout=timeout
+            )
             return kv.PutReply(version=result.version, kept_by=result.kept_by)
         version = await self._clerk.put(
             request.key,
@@ -265,7 +267,9 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, session):
-            result = await self._clerk.write_or_keep(request.key, None, timeout=timeout)
+            result = await self._clerk._internals.write_with_handoff(
+                request.key, None, timeout=timeout
+            )
             return kv.DeleteReply(kept_by=result.kept_by)
         await self._clerk.delete(
             request.key,
@@ -470,7 +474,7 @@ class TypedService:
 
     @_translate_errors
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
-        ttl_result = await self._clerk.get_ttl(request.key, timeout=timeout)
+        ttl_result = await self._clerk._internals.get_ttl(request.key, timeout=timeout)
         await self._ensure_authorized()
         seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
         return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)

@@ -168,11 +168,11 @@ class NodeClerk(Clerk):
             and timeout >= TIMEOUT_SECONDS_MIN
             and (read := self._local.read(encode_key(key))) is not None
         ):
-            started = self.clock()
+            started = self._internals.clock()
             row = await read
             if row is not None:
                 return reject_file_head(key, row)
-            timeout -= self.clock() - started
+            timeout -= self._internals.clock() - started
         return await super().get_row(
             key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
         )

@@ -338,7 +338,7 @@ class Accounts:
             try:
                 identity = await account.fetch_identity(_now() - served_at < REMEMBERED_SECONDS)
                 if identity is None:
-                    await account.kv.check_cluster()
+                    await account.kv._internals.check_cluster()
                     continue
             except IncompatibleCluster as error:
                 # Clients reconnect, and their new account connects to the new cluster.

@@ -52,7 +52,7 @@ class Committer:
         self._clock = clock
         self._cache = cache
         self._backoff = backoff
-        self._message_ids = MessageIdGenerator(kv.rng)
+        self._message_ids = MessageIdGenerator(kv._internals.rng)
         self._background_tasks: set[asyncio.Task[None]] = set()
 
     async def commit(
@@ -74,7 +74,9 @@ class Committer:
             returned False.
         """
         kv, name = self._kv, b""
-        if not retry_policy.turn and kv.turns.is_contended(contended_keys(checks, writes)):
+        if not retry_policy.turn and kv._internals.key_queues.is_contended(
+            contended_keys(checks, writes)
+        ):
             return None, b""
         try:
             staged = await stage_segments(kv, writes, retry_policy)  # Its writes are unconditional.

@@ -987,7 +987,7 @@ class Connection(asyncio.Protocol):
         return OK
 
     async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
-        ttl_results, failure = await for_each_key(self.account.kv.get_ttl, names)
+        ttl_results, failure = await for_each_key(self.account.kv._internals.get_ttl, names)
         if failure is not None:
             raise failure
         return {name: ttl_result.version for name, ttl_result in ttl_results.items()}

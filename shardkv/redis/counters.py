@@ -63,7 +63,7 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        retry_policy, expected = self._kv.retry_policy(None), self._expectation(name)
+        retry_policy, expected = self._kv._internals.retry_policy(None), self._expectation(name)
         for _ in range(ATTEMPTS):
             if self._time() < expected.contended_until:
                 break

@@ -62,24 +62,24 @@ def start_command(
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
-            ttl_result = kv.start_get_ttl(name)
+            ttl_result = kv._internals.start_get_ttl(name)
             return PendingCall(
                 ttl_result,
                 lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
         if cached is not None:
             return PendingCall(
-                kv.start_get_ttl(name),
+                kv._internals.start_get_ttl(name),
                 lambda ttl_result: _reply_from_cache(call, name, ttl_result, clock, cache),
             )
         return PendingCall(
-            kv.start_get(name),
+            kv._internals.start_get(name),
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name != "set" or len(call.args) != 2:
         pending = _start_write(kv, call, name, clock, counters)
     else:
-        pending = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok_reply)
+        pending = PendingCall(kv._internals.start_put(name, checked_value(call.args[1])), _ok_reply)
     if pending is not None:
         cache.pop(name)  # The write makes the entry stale.
     return pending
@@ -89,7 +89,7 @@ def start_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | 
     """Start a `GET` more cheaply than `start_command`, or return None if that must be used."""
     if cache.get(name) is not None or name in cache.large:
         return None
-    return PendingCall(kv.start_get(name), _string_reply)
+    return PendingCall(kv._internals.start_get(name), _string_reply)
 
 
 def _string_reply(row: RowWithTtl) -> Reply:
@@ -182,9 +182,9 @@ async def _expire(kv: StoreClient, name: bytes, ttl: float) -> bool:
 
 async def _write_if_exists(kv: StoreClient, write: Written) -> bool:
     """Apply a write and return True, unless its key does not exist or has expired."""
-    retry_policy = kv.retry_policy(None)
+    retry_policy = kv._internals.retry_policy(None)
     # The query makes the store remove a key whose TTL has elapsed, which the check would not do.
-    if not (await kv.get_ttl(write.key, timeout=retry_policy.remaining)).version:
+    if not (await kv._internals.get_ttl(write.key, timeout=retry_policy.remaining)).version:
         return False
     try:
         await kv.txn([Version(write.key)], [write], timeout=retry_policy.remaining)

@@ -50,7 +50,7 @@ async def read_locked(
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
         seconds = min(retry_policy.remaining, LOCKED_SECONDS_MAX)
-        await kv.read_locked(exists, attempt, timeout=seconds)
+        await kv._internals.read_locked(exists, attempt, timeout=seconds)
         if refusals:
             raise refusals[0]
         return rows

@@ -368,7 +368,7 @@ class Channels:
         found, size = [], 0
         for at in range(0, len(missed), CAUGHT_UP_AT_ONCE):
             some = missed[at : at + CAUGHT_UP_AT_ONCE]
-            rows = await asyncio.gather(*[self._kv.row_of(key) for _, key in some])
+            rows = await asyncio.gather(*[self._kv._internals.read_row(key) for _, key in some])
             for (topic, key), (value, _) in zip(some, rows, strict=True):
                 if (text := decode_message(value)) is not None:
                     found.append(_message_push(topic, channel_of(key), text))

@@ -59,7 +59,7 @@ async def sweep_forever(kv: StoreClient) -> None:
     One gateway in the cluster sweeps each hour, as a user who may write every key.
     """
     while True:
-        await asyncio.sleep(kv.rng.uniform(0.5, 1) * RECHECK_SECONDS)
+        await asyncio.sleep(kv._internals.rng.uniform(0.5, 1) * RECHECK_SECONDS)
         try:
             if not await can_list(kv, b"{"):  # Claiming the sweep would block other gateways.
                 continue
@@ -84,7 +84,7 @@ async def sweep(kv: StoreClient, prefix: bytes) -> None:
 async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:
-        async for _ in kv.list_stored(prefix, limit=1):
+        async for _ in kv._internals.list_stored(prefix, limit=1):
             pass
     except NotAllowed:
         return False
@@ -103,7 +103,7 @@ async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes
     A home that is itself the only garbage has no orphans.
     """
     listed: dict[bytes, list[bytes]] = {}
-    async for row in kv.list_stored(prefix):
+    async for row in kv._internals.list_stored(prefix):
         if (found := parse_segment_key(row.key)) is not None:
             listed.setdefault(found[0], []).append(row.key)
     orphans = {}
@@ -131,7 +131,7 @@ async def _verified_segments(kv: StoreClient, names: Sequence[bytes]) -> dict[by
     found = {}
     for at in range(0, len(names), READ_AT_ONCE):
         some = names[at : at + READ_AT_ONCE]
-        rows = await asyncio.gather(*map(kv.row_of, some))
+        rows = await asyncio.gather(*map(kv._internals.read_row, some))
         for name, (data, version) in zip(some, rows, strict=True):
             if decode_segment(data) is not None:
                 found[name] = int(version)
@@ -188,7 +188,7 @@ async def _unreferenced_keys(
 
 async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
     """Return the collection at a key, or None if the key holds none."""
-    value = decode_value((await kv.row_of(name)).value or b"") if name else None
+    value = decode_value((await kv._internals.read_row(name)).value or b"") if name else None
     return value if isinstance(value, Value) else None
 
 

@@ -52,7 +52,7 @@ async def stage_segments(
                 versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.remaining)
             version = (
                 versions.get(home)
-                or (await kv.get_ttl(home, timeout=retry_policy.remaining)).version
+                or (await kv._internals.get_ttl(home, timeout=retry_policy.remaining)).version
             )
             checks.append(Version(home, version))
         for some in _split_into_rounds(segments):

@@ -55,7 +55,7 @@ class WriterBlock:
             released.set()
 
         try:
-            await self._kv.read_locked(self._names, wait, timeout=seconds)
+            await self._kv._internals.read_locked(self._names, wait, timeout=seconds)
         except ShardKVError as error:  # For example, a key has been deleted.
             log.debug("could not block the writers of a contended key: %s", error)
             self._names = {}

@@ -49,7 +49,7 @@ class ChunkOwners:
 
     async def _read_record(self, record: bytes) -> bytes | None:
         try:
-            value = (await self._clerk().row_of(record, LOOKUP_SECONDS)).value
+            value = (await self._clerk()._internals.read_row(record, LOOKUP_SECONDS)).value
             if value is None:
                 return NO_FILE
             name = decode_record(value).key

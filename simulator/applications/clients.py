@@ -30,7 +30,7 @@ async def connected(timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Clerk]:
     try:
         yield clerk
     finally:
-        await clerk.stop()
+        await clerk._internals.stop()
         await controller.close()
 
 

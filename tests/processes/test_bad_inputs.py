@@ -141,8 +141,8 @@ class RawClient:
     async def open(self) -> None:
         async with aio.connect(self._cluster.endpoints) as clerk:
             await clerk.get("any")
-            assert clerk.config is not None
-            self._owners = clerk.config.shards
+            assert clerk._internals.config is not None
+            self._owners = clerk._internals.config.shards
         async with self._cluster.status_poller() as eyes:
             for gid in (1, 2):
                 self._leaders[gid] = await eyes.leader(gid)

@@ -32,7 +32,7 @@ from tests.support.versions import FIRST, SECOND, version_of
 async def lock(kv: aio.Clerk, key: bytes) -> None:
     """Prepare a transaction that writes the key, as a client does, and never finish it."""
     engine = kv._operations
-    config, view = kv.config, engine._cluster_view.view
+    config, view = kv._internals.config, engine._cluster_view.view
     assert config is not None and view is not None
     routing = SlotRouting(len(config.shards))
     shard = routing(key)
@@ -101,7 +101,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
             await restart_as(cluster, eyes, "n2", second)
             await restart_as(cluster, eyes, "n1", None)
             await plain(kv)
-            config = kv.config
+            config = kv._internals.config
             assert config is not None
             routing = SlotRouting(len(config.shards))
             owners = {key: config.owner(routing(key.encode())) for key in keys}

@@ -42,7 +42,7 @@ async def write_until_acknowledged(kv: Clerk, key: str, value: str | None) -> st
     """Retry a write until it is acknowledged, even on a busy machine. Return the hinting node."""
     while True:
         with suppress(Unavailable, OutcomeUnknown):
-            return (await kv.write_or_keep(key, value)).kept_by
+            return (await kv._internals.write_with_handoff(key, value)).kept_by
 
 
 @pytest.mark.patches  # `proxied_node.py` patches the node's connections

@@ -46,7 +46,7 @@ class PythonClient:
 
     async def write(self, key: str, value: bytes | None) -> tuple[str, int]:
         """Return the node that hinted the write, or the version that the group gave it."""
-        taken = await self._kv.write_or_keep(key, value, timeout=TIMEOUT_SECONDS)
+        taken = await self._kv._internals.write_with_handoff(key, value, timeout=TIMEOUT_SECONDS)
         return taken.kept_by, taken.version
 
 

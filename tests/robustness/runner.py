@@ -303,7 +303,7 @@ class Runner:
         keys = visible([row.key async for row in kv.list()])
         await kv.delete_many({*keys} - BYSTANDERS.keys())
         await self._deployment.sweep()
-        keys = [row.key.decode("latin-1") async for row in kv.list_stored("{")]
+        keys = [row.key.decode("latin-1") async for row in kv._internals.list_stored("{")]
         if leaked := {*filter(RESERVED.fullmatch, keys)} - BYSTANDERS.keys():
             raise Violation(f"garbage collection did not free {sorted(leaked)!r:.600}")
 

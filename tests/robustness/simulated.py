@@ -227,7 +227,7 @@ class SimulatedDeployment:
             local=node.assembly.local_reads(),
         )
         if node.hint_queue is not None and front.clerk is not None:
-            front.clerk.set_hint_node(HintedHandoffService(node.hint_queue).execute)
+            front.clerk._internals.hints.use_node(HintedHandoffService(node.hint_queue).execute)
         self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
         return front
 
@@ -276,7 +276,7 @@ class SimulatedDeployment:
 
     async def _export_native(self, kv: Any, prefix: str, directory: Path, keep_ttl: bool) -> None:
         async def rows() -> AsyncIterator[Any]:
-            async for row in kv.list_for_export(prefix.encode()):
+            async for row in kv._internals.list_for_export(prefix.encode()):
                 yield row
             async for row in unlisted_siblings(kv, prefix.encode(), True):
                 yield row
@@ -442,7 +442,7 @@ class SimulatedDeployment:
         """Use up versions. The restore loses these writes, but must not reuse their versions."""
         kv = self.new_clerk("admin", "python")
         for key in KEYS * 2:
-            await kv.put(key, "lost", if_version=(await kv.row_of(key)).version)
+            await kv.put(key, "lost", if_version=(await kv._internals.read_row(key)).version)
         await self._users.closing.aclose()
 
 

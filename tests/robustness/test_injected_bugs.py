@@ -65,7 +65,8 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     "DEL counts an expired key": (
         Edit(
             "shardkv.redis.fast_path",
-            "if not (await kv.get_ttl(write.key, timeout=retry_policy.remaining)).version:",
+            "if not (await kv._internals.get_ttl(write.key, timeout=retry_policy.remaining))"
+            ".version:",
             "if False:",
         ),
         (*REDIS, "ttl"),

@@ -12,7 +12,7 @@ import pytest
 
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
 from shardkv.client.recipes.locks import Claim
 from shardkv.client.txn import ttl_client
@@ -35,6 +35,7 @@ from tests.simulation import test_lock_runs as turns
 from tests.simulation import test_ttl as lives
 from tests.simulation import test_ttl_scenarios as stories
 from tests.simulation import test_watch_runs as watches
+from tests.support.clerks import plain_txn
 
 ENDS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
 
@@ -239,7 +240,7 @@ def is_sure_from_the_answer_on(patch: pytest.MonkeyPatch) -> None:
     make = Claim.__init__
 
     def broken(self: Claim, clerk: Any, key: bytes, token: Any, ttl: float, _: float) -> None:
-        make(self, clerk, key, token, ttl, clerk.clock())
+        make(self, clerk, key, token, ttl, clerk._internals.clock())
 
     patch.setattr(Claim, "__init__", broken)
 
@@ -248,8 +249,8 @@ def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
     """A renewal that is answered counts, whatever the answer is."""
 
     async def broken(self: Claim, seconds: float) -> None:
-        clock, sent = self._clerk.clock, self._clerk.clock()
-        await self._clerk.renew_ttls({self.key: self.token}, seconds)
+        clock, sent = self._clerk._internals.clock, self._clerk._internals.clock()
+        await self._clerk._internals.renew_ttls({self.key: self.token}, seconds)
         self._validity.record_renewal(sent, clock())
 
     patch.setattr(Claim, "_renew_claim", broken)
@@ -279,13 +280,13 @@ def takes_who_entered_for_who_is_inside(patch: pytest.MonkeyPatch) -> None:
 def looks_and_then_writes(patch: pytest.MonkeyPatch) -> None:
     """A write through a lock takes two steps; what was sent may come much later."""
 
-    async def txn_at(
-        self: Clerk, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
+    async def txn_with_home(
+        self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
     ) -> Done:
-        await self.txn(checks[:1], (), timeout=timeout)
-        return await self.txn(checks[1:], writes, timeout=timeout)
+        await plain_txn(self, checks[:1], (), timeout)
+        return await plain_txn(self, checks[1:], writes, timeout)
 
-    patch.setattr(Clerk, "txn_at", txn_at)
+    patch.setattr(ClientInternals, "txn_with_home", txn_with_home)
 
 
 def rows() -> list[Row]:

@@ -133,7 +133,7 @@ _ROWS = (
         "A63", "a snapshot across groups relies on the lease", USERS + "[locked_snapshot]",
         Edit(
             "shardkv.client.txn.snapshots",
-            "clerk.row_of(key, retry_policy.remaining)",
+            "clerk._internals.read_row(key, retry_policy.remaining)",
             "clerk.get_row(key)",
         ),
     ),

@@ -83,7 +83,7 @@ _ROWS = (
     (
         "Z12", "closing an asyncio store leaves its directory locked",
         CLOSING + "closing_an_awaited_store_releases_its_directory[close]",
-        Edit("shardkv.client.clerk", "await self._close_owner()", "pass"),
+        Edit("shardkv.client.clerk", "await self._internals.close_callback()", "pass"),
     ),
 )  # fmt: skip
 

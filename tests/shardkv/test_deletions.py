@@ -48,7 +48,7 @@ async def test_releasing_a_lock_spares_a_claim_key_that_another_client_overwrote
     async with one_node(1) as node:
         with pytest.raises(LockLost):
             async with node.kv.lock("job"):
-                (claim,) = [row.key async for row in node.kv.list_stored(b"{job}")]
+                (claim,) = [row.key async for row in node.kv._internals.list_stored(b"{job}")]
                 await node.kv.put(claim, "permanent")
 
         assert await node.kv.get(claim) == b"permanent"

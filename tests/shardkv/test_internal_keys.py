@@ -394,7 +394,10 @@ async def test_a_delete_of_all_keys_spares_the_segments_of_an_unfinished_import(
 
 
 async def delete_like_0_5(kv, keys: Selected, timeout=None) -> int:
-    engine, (prefix, first, end) = kv.engine.sibling_engine(RangeDeleteEngine), key_range(keys)
+    engine, (prefix, first, end) = (
+        kv._internals.engine.sibling_engine(RangeDeleteEngine),
+        key_range(keys),
+    )
     deleted = 0
     try:
         for shard in map(ShardId, range(2)):
@@ -507,7 +510,7 @@ async def export(kv, prefix: bytes, place: Path, kind: str | None) -> Path:
         await export_file(kv, place, prefix, kind, keep_ttl=True, overwrite=False)
         return place
     with ExportWriter(place, prefix, keep_ttl=True) as writer:
-        await write_rows(kv, kv.list_for_export(prefix), writer, keep_ttl=True)
+        await write_rows(kv, kv._internals.list_for_export(prefix), writer, keep_ttl=True)
     return place / NAME
 
 

@@ -95,7 +95,7 @@ def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
         keys = [b"key %d" % number for number in range(20)]
         await clerk.batch([Put(key, "1") for key in keys])
         await asyncio.sleep(2.0)
-        config = clerk.config
+        config = clerk._internals.config
         assert config is not None
         home = config.owner(ShardId(3))
         (other,) = [gid for gid in cluster.gids if gid != home]
@@ -156,7 +156,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
             await clerk.put(key, "1")
         await clerk.txn([], [Add(key, 0) for key in others.values()])  # raises all to level 3
         await asyncio.sleep(10.0)
-        config = clerk.config
+        config = clerk._internals.config
         assert config is not None
         homes = [ShardId(1), ShardId(2)]  # the prepared participants are in shard 0
         silent = next(shard for shard in homes if config.owner(shard) != ONE)

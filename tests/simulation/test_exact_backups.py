@@ -86,7 +86,11 @@ def in_quiet_cluster(test):
 
 def key_in(scene: Scene, gid: int, stem: bytes = b"key") -> bytes:
     keys = (b"%b %d" % (stem, number) for number in range(1000))
-    return next(key for key in keys if scene.kv.config.owner(scene.kv.shard_of(key)) == gid)
+    return next(
+        key
+        for key in keys
+        if scene.kv._internals.config.owner(scene.kv._internals.shard_of(key)) == gid
+    )
 
 
 async def hold(scene: Scene, ms: int = HOLD_MS_MAX) -> Positions:
@@ -104,7 +108,7 @@ async def seconds_to_put(scene: Scene) -> float:
 @in_quiet_cluster
 async def test_a_backup_does_not_wait_for_a_migration_in_any_phase(scene: Scene) -> None:
     await scene.kv.put_many({b"{moving} %d" % number: bytes(100 * KIB) for number in range(4)})
-    shard, seen = scene.kv.shard_of(b"moving"), Counter[str]()
+    shard, seen = scene.kv._internals.shard_of(b"moving"), Counter[str]()
     for phase in (Phase.ARRIVING, Phase.MOVING, Phase.LEAVING):
         source = (await scene.controller.newest()).config.owner(shard)
         moving = asyncio.ensure_future(scene.controller.move(shard, 3 - source))

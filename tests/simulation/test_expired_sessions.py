@@ -20,7 +20,7 @@ def test_cross_group_transactions_continue_after_session_expiry() -> None:
         await clerk.txn([], writes)
         await asyncio.sleep(2.0)
         assert await clerk.get(b"key 1") == b"1"
-        config = clerk.config
+        config = clerk._internals.config
         assert config is not None
         home = ShardId(3)
         leader = cluster.leader(config.owner(home))

@@ -46,7 +46,7 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
         _, kv, files = await begun(1)
         data = HEAD + DATA  # file content may look like one of the store's own records
         asked: list[tuple[bytes, bool]] = []
-        near, real = kv.near_row_of, kv.row_of
+        near, real = kv._internals.read_stale_row, kv._internals.read_row
 
         async def behind(key: bytes, timeout: float | None = None) -> Row:
             asked.append((key, True))
@@ -57,7 +57,7 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
             return await real(key, timeout)
 
         await put(files, "a", data)
-        vars(kv).update(near_row_of=behind, row_of=leader)
+        vars(kv._internals).update(read_stale_row=behind, read_row=leader)
         assert await get(files, "a") == data
         chunks = [(key, is_near) for key, is_near in asked if key.startswith(HIDDEN)]
         assert len(chunks) == 12 + 1
@@ -71,7 +71,7 @@ def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
 
     async def story() -> None:
         _, kv, files = await begun(1)
-        near, refused = kv.near_row_of, []
+        near, refused = kv._internals.read_stale_row, []
 
         async def stale(key: bytes, timeout: float | None = None) -> Row:
             if key.startswith(HIDDEN) and key.endswith(b"3"):
@@ -80,7 +80,7 @@ def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
             return await near(key, timeout)
 
         await put(files, "a", DATA)
-        vars(kv).update(near_row_of=stale)
+        vars(kv._internals).update(read_stale_row=stale)
 
         assert await get(files, "a") == DATA
         assert len(refused) == 1

@@ -280,7 +280,7 @@ def test_each_transaction_kind_waits_for_its_feature_level() -> None:
         cluster = SimCluster(Chance("three versions"), nodes=3, groups=2)
         clerk, _, upgrades = await mixed(cluster, {"n2": 2, "n3": 1})
         await clerk.put("warm", "")
-        config = clerk.config
+        config = clerk._internals.config
         assert config is not None
         routing = SlotRouting(len(config.shards))
         owner = config.owner(routing(KEYS[0].encode()))

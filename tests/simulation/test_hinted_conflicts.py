@@ -80,7 +80,7 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
         await sides.there.put(OLD, "rum")
         assert sides.keeper.peek(OLD).value == b"tea"
 
-        assert (await sides.here.write_or_keep(OLD, "gin")).version > 0
+        assert (await sides.here._internals.write_with_handoff(OLD, "gin")).version > 0
         assert await sides.values(OLD) == (b"gin", [])
 
     run_scenario(story)
@@ -95,7 +95,7 @@ def test_contended_key_is_still_written_through_its_group() -> None:
         await make_n1_follow(sides)
         others = [asyncio.create_task(hammer()) for _ in range(8)]
         for _ in range(5):
-            assert (await sides.here.write_or_keep(OLD, "ours")).version > 0
+            assert (await sides.here._internals.write_with_handoff(OLD, "ours")).version > 0
         for other in others:
             other.cancel()
         await asyncio.wait(others)
@@ -148,7 +148,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
         assert n2 is not None and n2.peek(OLD).value == b"tea"
 
         for key, value in writes.items():
-            assert (await kv.write_or_keep(key, value)).kept_by == "n2"
+            assert (await kv._internals.write_with_handoff(key, value)).kept_by == "n2"
         await sides.n1.start()
         await deliver_all(sides)
 
@@ -169,7 +169,7 @@ def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
         kv, nodes = sides.here, sides.cluster.nodes
         await isolate_every_node(sides)
         for name, value in zip(("n1", "n2"), values, strict=True):
-            assert (await kv.write_or_keep(key, value)).kept_by == name
+            assert (await kv._internals.write_with_handoff(key, value)).kept_by == name
             nodes[name].crash()
 
         sides.cluster.network.heal()
@@ -207,7 +207,7 @@ def test_client_does_not_supersede_own_write_that_its_read_missed(
     async def story(sides: Sides) -> None:
         kv = sides.here
         await sides.partition()
-        assert await kv.write_or_keep(OLD, "tea, milk") == KEPT
+        assert await kv._internals.write_with_handoff(OLD, "tea, milk") == KEPT
         sides.n1.crash()
         sides.cluster.network.heal()
         await sides.there.put(OLD, "gin")
@@ -228,7 +228,7 @@ def test_client_does_not_supersede_later_write_of_another_client() -> None:
         await sides.partition()
         await sides.there.put(OLD, "theirs")
 
-        assert await sides.here.write_or_keep(OLD, "second") == KEPT
+        assert await sides.here._internals.write_with_handoff(OLD, "second") == KEPT
         await sides.heal()
         assert await sides.values(OLD) == (b"theirs", [b"second"])
 
@@ -268,8 +268,8 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     async def story(sides: Sides) -> None:
         await sides.partition()
-        assert await sides.here.write_or_keep(NEW, "salt") == KEPT
-        assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
+        assert await sides.here._internals.write_with_handoff(NEW, "salt") == KEPT
+        assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
         await DELETES[how](sides.there, NEW)
 
@@ -297,7 +297,7 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
         await cluster.nodes["n2"].start()
         monkeypatch.setitem(sides.keeper._unresponsive, sides.keeper._routing(OLD), None)
 
-        assert await sides.here.write_or_keep(OLD, "again") == KEPT
+        assert await sides.here._internals.write_with_handoff(OLD, "again") == KEPT
         await sides.heal()
         assert await sides.values(OLD) == (b"again", [])
 
@@ -307,7 +307,7 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
 def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     async def story(sides: Sides) -> None:
         await sides.partition()
-        assert await sides.here.write_or_keep(OLD, None) == KEPT
+        assert await sides.here._internals.write_with_handoff(OLD, None) == KEPT
         await sides.there.put(OLD, "rum")
         await sides.heal()
 
@@ -385,8 +385,8 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
 def test_tombstones_move_with_their_shard() -> None:
     async def story(sides: Sides) -> None:
         await sides.partition()
-        assert await sides.here.write_or_keep(NEW, "salt") == KEPT
-        assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
+        assert await sides.here._internals.write_with_handoff(NEW, "salt") == KEPT
+        assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
         await sides.there.delete(NEW)
         config, shard = sides.there.config, sides.keeper._routing(NEW)
@@ -407,7 +407,7 @@ def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
         assert await sides.here.put("cart/9", "rum", consistency="one") > 0
         await sides.partition()
         for key, value in ((OLD, "milk"), (NEW, "salt"), ("cart/9", None)):
-            assert await sides.here.write_or_keep(key, value) == KEPT
+            assert await sides.here._internals.write_with_handoff(key, value) == KEPT
         await sides.there.put(OLD, "gin")
         await sides.heal()
 

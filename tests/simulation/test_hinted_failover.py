@@ -61,7 +61,7 @@ def test_abandoned_request_does_not_lose_another_clients_write(
             patch.setattr(keeper, "write", delayed)
             await kv.put(OLD, "abandoned", consistency="one")
         keeper.is_stopping = True
-        assert (await kv.write_or_keep(OLD, "retried")).kept_by == "n2"
+        assert (await kv._internals.write_with_handoff(OLD, "retried")).kept_by == "n2"
         assert (await write(OLD, b"theirs", 5)).status is HintedStatus.HINTED
         arrives.set()
         await late[0]
@@ -79,11 +79,11 @@ def test_client_supersedes_own_write_that_replaced_another_clients(
 ) -> None:
     async def story(sides: Sides) -> None:
         await isolate_every_node(sides)
-        assert await sides.there.write_or_keep(OLD, "theirs") == KEPT
-        assert await sides.here.write_or_keep(OLD, "first") == KEPT
+        assert await sides.there._internals.write_with_handoff(OLD, "theirs") == KEPT
+        assert await sides.here._internals.write_with_handoff(OLD, "first") == KEPT
         sides.n1.crash()
         assert await sides.here.get(OLD, consistency="one") == b"first"
-        assert (await sides.here.write_or_keep(OLD, "second")).kept_by == "n2"
+        assert (await sides.here._internals.write_with_handoff(OLD, "second")).kept_by == "n2"
 
         await deliver_in_order(sides, *order)
         assert await sides.values(OLD) == (b"second", [])
@@ -101,7 +101,7 @@ def test_client_reads_its_last_write_after_partial_delivery(
         kv = sides.here
         await isolate_every_node(sides)
         for name, value in (("n1", first), ("n2", b"second")):
-            assert (await kv.write_or_keep(OLD, value)).kept_by == name
+            assert (await kv._internals.write_with_handoff(OLD, value)).kept_by == name
             sides.cluster.nodes[name].crash()
         await deliver_in_order(sides, "n1")
         if not has_replica:
@@ -120,7 +120,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
     async def story(sides: Sides) -> None:
         kv = sides.here
         await kv.put(OLD, "first", consistency="one")
-        own = kv._hint_nodes.own_writes
+        own = kv._hints.hint_nodes.own_writes
         unanswered = own.begin_write(OLD)
         await sides.keeper.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
         own.begin_write(OLD)  # this one reaches no node
@@ -138,7 +138,7 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
         await asyncio.sleep(1)
         for keeper in keepers:
             keeper.is_stopping = True
-        await kv.write_or_keep(OLD, value)
+        await kv._internals.write_with_handoff(OLD, value)
         for keeper in keepers:
             keeper.is_stopping = False
         sides.n1.crash()
@@ -146,7 +146,7 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
         assert keeper_of(sides, "n2").peek(OLD).value == b"first"
 
         assert await kv.get(OLD, consistency="one") == value
-        assert (await kv.write_or_keep(OLD, "third")).kept_by == "n2"
+        assert (await kv._internals.write_with_handoff(OLD, "third")).kept_by == "n2"
         await deliver_in_order(sides, "n1")
         assert await sides.values(OLD) == (b"third", [])
 
@@ -193,7 +193,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
         await asyncio.sleep(3)
 
         assert await sides.here.get(key, consistency="one") == before
-        assert await sides.here.write_or_keep(key, "gin") == KEPT
+        assert await sides.here._internals.write_with_handoff(key, "gin") == KEPT
         await sides.heal()
         assert await sides.values(key) == (b"gin", [])
 
@@ -207,7 +207,7 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
         await sides.partition()
         for key in keys:
-            assert await sides.here.write_or_keep(key, "salt") == KEPT
+            assert await sides.here._internals.write_with_handoff(key, "salt") == KEPT
         await sides.there.txn([], [Put(key, "pepper") for key in keys])
         await sides.there.txn([], [Delete(key) for key in keys])
 
@@ -222,7 +222,7 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
         keys = (NEW, b"{cart/8}x")
         await sides.partition()
         for key in keys:
-            assert await sides.here.write_or_keep(key, "salt") == KEPT
+            assert await sides.here._internals.write_with_handoff(key, "salt") == KEPT
         await sides.there.put(NEW, "pepper")
         await sides.there.delete(NEW)
         for _ in range(60):

@@ -33,7 +33,7 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
         here, there, clock = sides.here, sides.there, asyncio.get_running_loop().time
         await sides.partition()
         began = clock()  # this client has no configuration yet
-        assert await here.write_or_keep("cart/7", "tea, milk") == KEPT
+        assert await here._internals.write_with_handoff("cart/7", "tea, milk") == KEPT
         assert clock() - began < 0.7
         assert await here.get_row("cart/7", consistency="one") == (b"tea, milk", 0)
         await there.put("cart/7", "tea, rum")
@@ -103,12 +103,12 @@ def test_hinted_write_is_durable_before_it_is_acknowledged() -> None:
 def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
     async def story(sides: Sides) -> None:
         await sides.partition()
-        assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
+        assert await sides.here._internals.write_with_handoff("cart/8", "salt") == KEPT
         sides.n1.crash()
         await sides.n1.start()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
-        assert await sides.here.write_or_keep("cart/7", None) == KEPT
+        assert await sides.here._internals.write_with_handoff("cart/7", None) == KEPT
         await sides.heal()
         assert await sides.values(b"cart/7") == (None, [])
         assert await sides.values(b"cart/8") == (b"salt", [])
@@ -166,7 +166,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
 
         assert sides.keeper.peek(key).value in (b"tea", None)
         assert await here.get(key, consistency="one") == b"milk"
-        assert await here.write_or_keep(key, "milk, rum") == KEPT
+        assert await here._internals.write_with_handoff(key, "milk, rum") == KEPT
         await sides.heal()
         assert await sides.values(key) == (b"milk, rum", [])
 
@@ -187,7 +187,7 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
         await sides.partition()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
-        assert await sides.here.write_or_keep("cart/7", "tea, rum") == KEPT
+        assert await sides.here._internals.write_with_handoff("cart/7", "tea, rum") == KEPT
         await sides.heal()
         assert await sides.values(b"cart/7") == (b"tea, milk", [b"tea, rum"])
 
@@ -196,13 +196,13 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
 
 def test_node_sees_delete_of_key_that_it_wrote() -> None:
     async def story(sides: Sides) -> None:
-        await sides.here.write_or_keep("cart/8", "salt")
+        await sides.here._internals.write_with_handoff("cart/8", "salt")
         await sides.there.delete("cart/8")
         await asyncio.sleep(1)
         await sides.partition()
 
         assert await sides.here.get("cart/8", consistency="one") is None
-        assert await sides.here.write_or_keep("cart/8", "pepper") == KEPT
+        assert await sides.here._internals.write_with_handoff("cart/8", "pepper") == KEPT
         await sides.heal()
         assert await sides.values(b"cart/8") == (b"pepper", [])
 
@@ -214,7 +214,7 @@ def test_node_without_replica_expires_its_cached_write(
 ) -> None:
     async def story(sides: Sides) -> None:
         monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
-        await sides.here.write_or_keep("cart/8", "salt")
+        await sides.here._internals.write_with_handoff("cart/8", "salt")
         assert await sides.here.get("cart/8", consistency="one") == b"salt"
 
         await sides.there.delete("cart/8")
@@ -227,12 +227,12 @@ def test_node_without_replica_expires_its_cached_write(
 def test_continuously_written_key_is_still_handed_off() -> None:
     async def story(sides: Sides) -> None:
         await sides.partition()
-        await sides.here.write_or_keep("cart/7", "0")
+        await sides.here._internals.write_with_handoff("cart/7", "0")
         await sides.there.put("cart/7", "theirs")
         sides.cluster.network.heal()
 
         async with asyncio.timeout(8):
-            while await sides.here.write_or_keep("cart/7", "ours") == KEPT:
+            while await sides.here._internals.write_with_handoff("cart/7", "ours") == KEPT:
                 pass
         value, copies = await sides.values(b"cart/7")
         assert (value, set(copies)) == (b"ours", {b"ours"})
@@ -260,7 +260,7 @@ def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> No
 
         with pytest.raises(Unavailable, match="hinted writes on n1 are at their limit"):
             await sides.here.put("cart/8", "salt", consistency="one")
-        assert await sides.here.write_or_keep("cart/7", "gin") == KEPT
+        assert await sides.here._internals.write_with_handoff("cart/7", "gin") == KEPT
 
     run_scenario(story)
 

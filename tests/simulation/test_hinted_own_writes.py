@@ -39,7 +39,7 @@ def unresponsive(sides: Sides) -> Iterator[None]:
 async def strand_on_n1(sides: Sides, key: bytes, value: bytes | None) -> None:
     """Hint a write on n1 and pause that node. The client can reach the quorum afterwards."""
     await sides.partition()
-    assert await sides.here.write_or_keep(key, value) == KEPT
+    assert await sides.here._internals.write_with_handoff(key, value) == KEPT
     sides.n1.pause()
     sides.cluster.network.heal()
 
@@ -101,9 +101,9 @@ def test_write_does_not_overtake_own_hinted_write(
         await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
         with unresponsive(sides):
             with pytest.raises(Unavailable, match="the write was not applied"):
-                await kv.write_or_keep(OLD, value, timeout=TIMEOUT_SECONDS)
+                await kv._internals.write_with_handoff(OLD, value, timeout=TIMEOUT_SECONDS)
             assert await kv.get(OLD, consistency="one") == b"first"
-            writing = asyncio.create_task(kv.write_or_keep(OLD, value, timeout=20))
+            writing = asyncio.create_task(kv._internals.write_with_handoff(OLD, value, timeout=20))
             await asyncio.sleep(TIMEOUT_SECONDS)
         await writing
 
@@ -123,7 +123,7 @@ def test_late_response_does_not_suspend_node_discovery() -> None:
         sides.n1.resume()
         await slow
 
-        assert await kv.write_or_keep(OLD, "second", timeout=1) == KEPT
+        assert await kv._internals.write_with_handoff(OLD, "second", timeout=1) == KEPT
         await sides.heal()
         assert await sides.values(OLD) == (b"second", [])
 
@@ -152,7 +152,9 @@ def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
     async def story(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")
         with unresponsive(sides):
-            writing = asyncio.create_task(sides.here.write_or_keep(OLD, "second", timeout=60))
+            writing = asyncio.create_task(
+                sides.here._internals.write_with_handoff(OLD, "second", timeout=60)
+            )
             await asyncio.sleep(1)
             await sides.here.close()
             with pytest.raises(ShardKVError, match="closed"):
@@ -195,7 +197,7 @@ async def read_through_n2_without_a_replica(
             raise Unknown("the connection was reset")
         return await call(to, method, body, timeout=timeout)
 
-    await queue._clerk.row_of(key)  # it learns the leader
+    await queue._clerk._internals.read_row(key)  # it learns the leader
     with monkeypatch.context() as patch:
         patch.setattr(queue._replicas, "_groups", {})
         patch.setattr(transport, "call", lossy)
@@ -216,7 +218,7 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
             await sides.there.delete(NEW)
             await asyncio.sleep(1)
         await sides.partition()
-        assert await sides.here.write_or_keep(NEW, "salt") == KEPT
+        assert await sides.here._internals.write_with_handoff(NEW, "salt") == KEPT
         sides.n1.crash()
         sides.cluster.network.heal()
         await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)

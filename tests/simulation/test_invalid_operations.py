@@ -86,8 +86,8 @@ def test_a_bad_renewal_fails_alone(version: int) -> None:
         clerk = world.ops
         good = await clerk.put("a", "1", ttl=60)
         bad, renewed, written = await asyncio.gather(
-            clerk.renew_ttls({b"a": Version(version)}),
-            clerk.renew_ttls({b"a": good}),
+            clerk._internals.renew_ttls({b"a": Version(version)}),
+            clerk._internals.renew_ttls({b"a": good}),
             clerk.put("{a}b", "1", ttl=60, session=clerk.session()),
             return_exceptions=True,
         )

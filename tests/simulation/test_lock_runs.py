@@ -7,6 +7,7 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.errors import LockTimeout
 from shardkv.protocol.locks import QueueRequest, QueueStatus
@@ -16,6 +17,7 @@ from shardkv.transactions import Done
 from shardkv.types import Version
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
+from tests.support.clerks import plain_txn
 from tests.support.seeds import some
 
 
@@ -39,7 +41,7 @@ def test_counter_under_lock_loses_no_update_in_short_run(
 ) -> None:
     monkeypatch.setattr(locks, "KEYS_MAX", keys_max)
     if not keys_max:
-        monkeypatch.setattr(Clerk, "queue_status", unknown)
+        monkeypatch.setattr(ClientInternals, "queue_status", unknown)
     assert sum(play("short", 10.0).done.values()) > 3
 
 
@@ -54,12 +56,12 @@ async def unknown(*_: object) -> QueueStatus:
 def names_no_claim(patch: pytest.MonkeyPatch) -> None:
     """Disable fencing, so that a client that has lost the lock can still write."""
 
-    async def txn_at(
-        self: Clerk, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
+    async def txn_with_home(
+        self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
     ) -> Done:
-        return await self.txn(checks[1:], writes, timeout=timeout)
+        return await plain_txn(self, checks[1:], writes, timeout)
 
-    patch.setattr(Clerk, "txn_at", txn_at)
+    patch.setattr(ClientInternals, "txn_with_home", txn_with_home)
 
 
 def overtakes(patch: pytest.MonkeyPatch) -> None:
@@ -85,7 +87,7 @@ def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
         return await claim.confirm()
 
     patch.setattr(Lock, "_watch_until_first", comes_first)
-    patch.setattr(Clerk, "queue_status", unknown)
+    patch.setattr(ClientInternals, "queue_status", unknown)
 
 
 def says_first_too_early(patch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ import pytest
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import RENEWALS, Held
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
 from shardkv.protocol.locks import LockInfo, QueueStatus
@@ -157,12 +158,12 @@ def test_leader_reports_lock_queue_status() -> None:
         for name in ("1", "2"):
             await one.put("{q}/" + name, "x", ttl=60)
         asked = b"{q}/"
-        assert await one.queue_status(asked, b"{q}/1", 1) is QueueStatus.FIRST
+        assert await one._internals.queue_status(asked, b"{q}/1", 1) is QueueStatus.FIRST
         begun = asyncio.get_running_loop().time()
-        assert await one.queue_status(asked, b"{q}/2", 1) is QueueStatus.BEHIND
+        assert await one._internals.queue_status(asked, b"{q}/2", 1) is QueueStatus.BEHIND
         assert 1 <= asyncio.get_running_loop().time() - begun < 1.1
-        assert await one.queue_status(asked, b"{q}/3", 9) is QueueStatus.ABSENT
-        waiting = asyncio.ensure_future(one.queue_status(asked, b"{q}/2", 9))
+        assert await one._internals.queue_status(asked, b"{q}/3", 9) is QueueStatus.ABSENT
+        waiting = asyncio.ensure_future(one._internals.queue_status(asked, b"{q}/2", 9))
         await asyncio.sleep(0.5)
         leaders = [server for server in _servers(cluster) if server.rsm.is_leader]
         for server in leaders:
@@ -587,15 +588,18 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
     """
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
-        renew_ttls, nodes = Clerk.renew_ttls, [node.address for node in cluster.nodes.values()]
+        renew_ttls, nodes = (
+            ClientInternals.renew_ttls,
+            [node.address for node in cluster.nodes.values()],
+        )
 
-        async def heard_late(self: Clerk, *args: Any) -> Any:
+        async def heard_late(self: ClientInternals, *args: Any) -> Any:
             gone = await renew_ttls(self, *args)
             cluster.network.isolate(cluster.client_addresses[0], nodes)
             await asyncio.sleep(4)
             return gone
 
-        monkeypatch.setattr(Clerk, "renew_ttls", heard_late)
+        monkeypatch.setattr(ClientInternals, "renew_ttls", heard_late)
         held = await clerks[0].lock("a", ttl=10).acquire()
         await asyncio.sleep(9.5)
         assert held.sure

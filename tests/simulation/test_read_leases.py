@@ -39,8 +39,11 @@ READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
     "list": (list_all, 0),
     "lock": (lock_once, 0),
     "session": (lambda kv: kv.get("a", session=kv.session()), 0),
-    "row_of": (lambda kv: kv.row_of(b"a"), 0),
-    "locked_snapshot": (lambda kv: snapshots._read_all(kv, [b"a"], kv.retry_policy(None)), 0),
+    "read_row": (lambda kv: kv._internals.read_row(b"a"), 0),
+    "locked_snapshot": (
+        lambda kv: snapshots._read_all(kv, [b"a"], kv._internals.retry_policy(None)),
+        0,
+    ),
     "file_gc": (lambda kv: kv.files.names(b"a", "0" * 32, None), 0),
     "segment_gc": (lambda kv: segment_gc._value_at(kv, b"a"), 0),
 }

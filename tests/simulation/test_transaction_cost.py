@@ -27,7 +27,7 @@ async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork
     cluster = SimCluster(Chance("costs"), nodes=3, groups=2, nshards=64)
     clerk, _ = await cluster.bootstrap()
     await clerk.put("first", "")
-    config, routing = clerk.config, SlotRouting(64)
+    config, routing = clerk._internals.config, SlotRouting(64)
     assert config is not None
     keys: dict[GroupId, list[str]] = {}
     for number in range(4000):

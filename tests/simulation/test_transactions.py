@@ -289,7 +289,7 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         ((old, upgrade),) = upgrades.items()
         keys = [b"key %d" % number for number in range(40)]
         routing = SlotRouting(cluster.nshards)
-        config = clerk.config
+        config = clerk._internals.config
         assert config is not None
         ours = [key for key in keys if config.owner(routing(key)) == ONE]
         assert len({routing(key) for key in ours}) > 1

@@ -159,7 +159,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
         monkeypatch.setattr(Feed, "_read_with_retry", slowly)
         leaves, stays = cluster.gids
         keys = [b"a%d" % number for number in range(20)]
-        config, shards = kv.config, await kv.shards_of(keys)
+        config, shards = kv._internals.config, await kv.shards_of(keys)
         assert config is not None
         expected: dict[bytes, bytes | None] = {
             key: b"new" for key, s in zip(keys, shards, strict=True) if config.owner(s) == stays

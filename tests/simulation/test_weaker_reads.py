@@ -319,9 +319,12 @@ def test_a_token_survives_the_shards_moves() -> None:
             await clerk.put(b"elsewhere %d" % number, b"")
         session = clerk.session()
         await clerk.put(KEY, b"value", session=session)
-        assert clerk._operations._cluster_view.routing is not None and clerk.config is not None
+        assert (
+            clerk._operations._cluster_view.routing is not None
+            and clerk._internals.config is not None
+        )
         shard = clerk._operations._cluster_view.routing(KEY)
-        home = clerk.config.shards[shard]
+        home = clerk._internals.config.shards[shard]
         for gid in (ONE if home == TWO else TWO, home):
             await world.admin.move(ShardId(shard), gid)
             for number in range(6):
@@ -430,7 +433,7 @@ def test_prefix_with_hash_tag_queries_one_shard() -> None:
         clerk = world.clerk
         await asyncio.gather(*[clerk.put(b"{tag}%d" % number, b"") for number in range(5)])
         asked: list[int] = []
-        transport = clerk._lists.network.transport
+        transport = clerk._internals.lists.network.transport
         call = transport.call
 
         async def counted(to: Any, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -485,7 +488,10 @@ def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
 
     async def story(world: World) -> None:
         cluster, clerk = world.cluster, world.clerk
-        assert clerk.config is not None and clerk._operations._cluster_view.routing is not None
+        assert (
+            clerk._internals.config is not None
+            and clerk._operations._cluster_view.routing is not None
+        )
         old = world.node(TWO, leads=True)
         assert old.host is not None
         if cluster.leader(ONE) is not old:
@@ -573,7 +579,7 @@ def test_session_listing_works_during_and_after_shard_move(
         await world.clerk.put(KEY, b"1")
         late, _ = world.cluster.client()
         await late.put(KEY, b"2")  # it knows this configuration
-        config = world.clerk.config
+        config = world.clerk._internals.config
         assert config is not None
         shard = SlotRouting(len(config.shards))(KEY)
         session = world.clerk.session()

@@ -252,7 +252,7 @@ def test_wait_follows_a_shard_to_the_voters_of_its_new_group():
     async def scenario(world):
         await world.kv.put("k", VALUE)
         (shard,) = await world.kv.shards_of(["k"])
-        target = TWO if world.kv.config.shards[shard] == ONE else ONE
+        target = TWO if world.kv._internals.config.shards[shard] == ONE else ONE
         world.stall(world.follower(target), 3.0)
         await world.admin.move(shard, target)
         await asyncio.sleep(1.5)

@@ -1,11 +1,15 @@
 """Provides a client connected to fake groups without Raft, in virtual time."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import starmap
 from random import Random
 from typing import Any, TypeVar
 
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
+from shardkv.client.txn.transaction import to_wire_check, to_wire_write
+from shardkv.transactions import Checked, Done, Written
 from tests.support.fake_store import FakeStore
 
 T = TypeVar("T")
@@ -34,3 +38,15 @@ def with_clerk(
             await clerk.close()
 
     return run(main())
+
+
+async def plain_txn(
+    internals: ClientInternals,
+    checks: Sequence[Checked],
+    writes: Sequence[Written],
+    timeout: float | None,
+) -> Done:
+    """Run a transaction as `Clerk.txn` does, from a patched method of `ClientInternals`."""
+    conditions = tuple(starmap(to_wire_check, enumerate(checks)))
+    changes = tuple(starmap(to_wire_write, enumerate(writes)))
+    return await internals.transact(conditions, changes, None, timeout)

@@ -130,7 +130,7 @@ class Clients:
     async def learn_of_new_nodes(self) -> None:
         """Fetch the directory again. A client does so by itself only after a failure."""
         for clerk in self._clerks:
-            await clerk.engine.shared.view.get_view(refresh=True, stale=False)
+            await clerk._internals.engine.shared.view.get_view(refresh=True, stale=False)
 
     async def stop_and_check(self) -> None:
         """Stop the clients, and check that no acknowledged write is missing or out of order."""

@@ -92,7 +92,7 @@ async def crash_after_delivery(sides: Sides) -> None:
     Another client then deletes the key.
     """
     await sides.partition()
-    assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
+    assert await sides.here._internals.write_with_handoff("cart/8", "salt") == KEPT
     sides.cluster.network.heal()
     async with asyncio.timeout(20):
         while b"cart/8" not in sides.cluster.oracle.histories:  # noqa: ASYNC110  (nothing tells)

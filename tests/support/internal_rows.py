@@ -158,7 +158,9 @@ def selections_for(form: Form) -> list[Selected]:
 
 async def stored(kv: Clerk) -> set[bytes]:
     """Return the keys of all stored rows."""
-    return {row.key for prefix in (b"", table.HIDDEN) async for row in kv.list_stored(prefix)}
+    return {
+        row.key for prefix in (b"", table.HIDDEN) async for row in kv._internals.list_stored(prefix)
+    }
 
 
 async def restore(kv: Clerk, present: Iterable[bytes] = ()) -> None:

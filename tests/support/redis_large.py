@@ -60,7 +60,7 @@ async def members(client: Client, kind: str, key: str) -> Any:
 
 
 async def stored(kv: Clerk) -> dict[bytes, bytes]:
-    return {row.key: row.value or b"" async for row in kv.list_stored(values=True)}
+    return {row.key: row.value or b"" async for row in kv._internals.list_stored(values=True)}
 
 
 async def leaked(kv: Clerk) -> set[bytes]:

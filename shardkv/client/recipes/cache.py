@@ -181,7 +181,7 @@ class Cache:
     def kept(self, name: bytes) -> Row | None:
         """Return the cached row unless it has expired. Thread-safe, because it modifies no dict."""
         entry = self._entries.get(name)
-        if entry is None or entry.until < self._clerk.clock():
+        if entry is None or entry.until < self._clerk._internals.clock():
             return None
         entry.is_used = True
         self.hits += 1
@@ -190,7 +190,10 @@ class Cache:
     async def read(self, name: bytes, timeout: float | None) -> Row:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
-        retry_policy, called = self._clerk.retry_policy(timeout), self._clerk.clock()
+        retry_policy, called = (
+            self._clerk._internals.retry_policy(timeout),
+            self._clerk._internals.clock(),
+        )
         for _ in retry_policy.attempts():
             if not self._is_watching:
                 try:
@@ -211,7 +214,7 @@ class Cache:
 
     async def _reload(self, name: bytes, seconds: float) -> Row:
         self._evict(name)
-        until = self._clerk.clock() + self._max_age
+        until = self._clerk._internals.clock() + self._max_age
         read = self._reads[name] = _Read(until, asyncio.Event())
         try:
             row = read.row = await self._clerk.get_row(name, timeout=seconds)

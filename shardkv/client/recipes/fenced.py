@@ -7,7 +7,7 @@ therefore cannot change anything.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from shardkv.client.recipes.files import Files, PutHead
 from shardkv.client.txn.optimistic import Transaction, transact
@@ -21,23 +21,27 @@ if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
 
 T = TypeVar("T")
-READS: Final = frozenset(
+INTERNAL_READS: Final = frozenset(
     {
-        *("get", "get_row", "get_many", "get_ttl", "get_with_ttl", "remaining", "snapshot"),
-        *("row_of", "near_row_of", "copies", "with_copies", "holder", "is_internal", "watch"),
-        *("list", "list_page", "list_for_export", "list_stored", "count", "count_deletable"),
-        *("usage", "hot", "config", "shard_of", "shards_of", "session"),
-        *("retry_policy", "turns", "rng", "clock"),
+        *("read_row", "read_stale_row", "get_ttl", "is_internal"),
+        *("list_for_export", "list_stored", "count_deletable", "config", "shard_of"),
+        *("retry_policy", "key_queues", "rng", "clock"),
     }
 )
-"""The members of `Clerk` that write nothing. A fenced proxy forwards only these."""
+"""The members of `ClientInternals` that write nothing."""
+READS: Final = INTERNAL_READS | {
+    *("get", "get_row", "get_many", "get_with_ttl", "remaining", "snapshot"),
+    *("copies", "with_copies", "holder", "watch"),
+    *("list", "list_page", "count", "usage", "hot", "shards_of", "session"),
+}
+"""The members of a client that write nothing. A fenced proxy forwards only these."""
 
 
-def forward_read(clerk: object, name: str) -> Any:
+def forward_read(clerk: "RecipeStore", name: str) -> Any:
     """Return a member of a clerk for a fenced proxy, so that no write is unfenced by default."""
     if name not in READS:
         raise AttributeError(f"{name} is not a listed read, and has no fenced version")
-    return getattr(clerk, name)
+    return getattr(clerk._internals if name in INTERNAL_READS else clerk, name)
 
 
 class Fenced:
@@ -74,7 +78,7 @@ class Fenced:
         self.check()
         all_checks = (Version(self.claim, self.token), *to_operations(checks, "checks"))
         try:
-            return await self._clerk.txn_at(
+            return await self._clerk._internals.txn_with_home(
                 self.claim, all_checks, to_operations(writes, "writes"), timeout
             )
         except CheckFailed as error:
@@ -151,7 +155,7 @@ class Fenced:
         """
         from shardkv.client.wall_clock import wall_ms
 
-        return Files(self.fenced, wall_ms, self._clerk.rng)
+        return Files(self.fenced, wall_ms, self._clerk._internals.rng)
 
     @property
     def fenced(self) -> "RecipeStore":
@@ -183,7 +187,12 @@ class _FencedClerk:
         self._clerk = clerk
         self.txn = held.txn
         self.delete = held.delete
-        self.put, self.set_ttls = clerk.put, clerk.set_ttls  # For chunks and records.
+        self.put, self.set_ttls = clerk.put, clerk._internals.set_ttls  # For chunks and records.
+
+    @property
+    def _internals(self) -> Self:
+        """This proxy, so that internal writes are also fenced or unavailable."""
+        return self
 
     def __getattr__(self, name: str) -> Any:
         return forward_read(self._clerk, name)

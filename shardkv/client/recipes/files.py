@@ -233,7 +233,7 @@ class Files:
     async def _open_writer(
         self, key: bytes, expected: RowVersion | None, seconds: float
     ) -> "FileWriter":
-        if expected == 0 and (await self._store.row_of(key, seconds)).version:
+        if expected == 0 and (await self._store._internals.read_row(key, seconds)).version:
             raise FileIsThere(key)  # Fail now rather than after the whole upload.
         return FileWriter(self, key, expected, seconds)
 
@@ -276,7 +276,7 @@ class Files:
             NotAFile: The key holds a plain value.
         """
         name = encode_key(key)
-        for _ in self._store.retry_policy(timeout).attempts():
+        for _ in self._store._internals.retry_policy(timeout).attempts():
             info, _ = await self._read_head(name, timeout)
             try:
                 await self._store.delete(name, if_version=RowVersion(info.version), timeout=timeout)
@@ -294,13 +294,13 @@ class Files:
             The record that `FileWriter.named` requested, or None if there was no such request in
             the last 24 hours.
         """
-        row = await self._store.row_of(_idempotency_record_key(key, once), timeout)
+        row = await self._store._internals.read_row(_idempotency_record_key(key, once), timeout)
         return None if row.value is None else decode_idempotency_record(row.value)
 
     # Internal methods for readers, writers and the garbage collector
 
     async def _read_head(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:
-        row = await self._store.row_of(key, seconds)
+        row = await self._store._internals.read_row(key, seconds)
         if row.value is None:
             raise NoSuchFile(key)
         if not is_head(row.value):
@@ -310,7 +310,7 @@ class Files:
 
     async def names(self, key: bytes, file: str, seconds: float | None) -> bool:
         """Return whether the head at `key` references this file ID."""
-        return references_file(await self._store.row_of(key, seconds), file)
+        return references_file(await self._store._internals.read_row(key, seconds), file)
 
 
 def _idempotency_record_key(key: bytes, once: IdempotencyKey) -> bytes:
@@ -628,7 +628,7 @@ class FileWriter:
                 if version
             }
             if keys:
-                gone += len(await self._store.set_ttls(keys, ms, timeout=self._seconds))
+                gone += len(await self._store._internals.set_ttls(keys, ms, timeout=self._seconds))
             if ms == 0:
                 await self._touch_record()
         return gone
@@ -718,7 +718,7 @@ class FileWriter:
     async def _one_chunk_per_group(self) -> list[bytes]:
         """Return one chunk key per group that has chunks. See backups in the module docstring."""
         keys = [chunk_key(self._id, number) for number in range(min(len(self._versions), 1_024))]
-        config = self._store.config
+        config = self._store._internals.config
         assert config is not None, "writing chunks requires a configuration"
         shards = await self._store.shards_of(keys, timeout=self._seconds)
         return [
@@ -731,7 +731,7 @@ class FileWriter:
             # The collector touched it, which has the same effect.
             with contextlib.suppress(FileNotWritten):
                 await self._touch_record(now=True)
-            row = await self._store.row_of(self.key, self._seconds)
+            row = await self._store._internals.read_row(self.key, self._seconds)
         # This error describes the lookup, not the outcome of the upload.
         except ShardKVError as error:
             raise OutcomeUnknown(
@@ -757,7 +757,7 @@ class FileWriter:
                     return await self._put_head(head, ())
                 if self.expect is not None:
                     await self.expect()
-                return await self._store.put_with_ttl_format(
+                return await self._store._internals.put_with_ttl_format(
                     self.key, value, self._if_version, self._seconds
                 )
             except VersionMismatch as error:
@@ -798,7 +798,7 @@ class FileReader:
         """
         if self._head.inline is not None:
             return self.info.key
-        row = await self._files._store.row_of(record_key(self._head.id), self._seconds)
+        row = await self._files._store._internals.read_row(record_key(self._head.id), self._seconds)
         return None if row.value is None else decode_record(row.value).key
 
     def tell(self) -> int:
@@ -918,9 +918,9 @@ class FileReader:
         # to the leader if the replica does not have the chunk yet or does not know its own age.
         value = None
         with contextlib.suppress(TooStale):
-            value = (await store.near_row_of(key, self._seconds)).value
+            value = (await store._internals.read_stale_row(key, self._seconds)).value
         if value is None:
-            value = (await store.row_of(key, self._seconds)).value
+            value = (await store._internals.read_row(key, self._seconds)).value
         if value is not None:
             return decode_chunk(key, value, self._head.length(number))
         if await self._files.names(self.info.key, self._head.id, self._seconds):
@@ -936,6 +936,6 @@ class FileReader:
             for begin in range(0, self._head.chunks, TTL_BATCH_KEYS):
                 numbers = range(begin, min(begin + TTL_BATCH_KEYS, self._head.chunks))
                 keys = {chunk_key(self._head.id, number): RowVersion(0) for number in numbers}
-                await store.set_ttls(keys, None, timeout=self._seconds)
+                await store._internals.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)

@@ -186,7 +186,7 @@ class Lease:
 
         async def delete_keys() -> None:
             for key, version in left:
-                shard = self._clerk.shard_of(key)
+                shard = self._clerk._internals.shard_of(key)
                 if shard not in unresponsive and not await self._delete_key(key, version):
                     unresponsive.add(shard)  # Skip its other keys, which would each time out too.
 
@@ -208,7 +208,7 @@ class Lease:
     async def _renew(self) -> None:
         while True:
             await asyncio.sleep(self._ttl / RENEWALS)
-            for place, keys in self._held.renewals(self._clerk.shard_of).items():
+            for place, keys in self._held.renewals(self._clerk._internals.shard_of).items():
                 renewal = self._renewals.get(place)
                 if renewal is None or renewal.done():  # A slow shard does not delay the others.
                     work = start_background_task(
@@ -219,7 +219,7 @@ class Lease:
 
     async def _renew_ttls(self, keys: dict[bytes, Version]) -> None:
         try:
-            gone = await self._clerk.renew_ttls(keys, self._ttl)
+            gone = await self._clerk._internals.renew_ttls(keys, self._ttl)
         except (NotAllowed, IncompatibleCluster) as error:
             # Renewals continue, so the keys survive if the permission is restored in time.
             log.warning("%d keys of a lease cannot be renewed: %s", len(keys), error)

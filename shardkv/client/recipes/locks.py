@@ -211,7 +211,7 @@ class Lock:
         until = self._loop.time() + self._wait
         if self._wait == 0:
             await self._check_free()
-        backoff, has_warned = Backoff(self._clerk.rng), False
+        backoff, has_warned = Backoff(self._clerk._internals.rng), False
         while True:
             failure = None
             try:
@@ -276,21 +276,23 @@ class Lock:
             elif not is_first_poll:
                 return False
             is_first_poll = False
-            queue_status = self._clerk.queue_status(
+            queue_status = self._clerk._internals.queue_status(
                 self._prefix, claim.key, until - self._loop.time()
             )
 
     async def _put_claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """Put a claim, and query its position in the queue in parallel."""
-        key = self._prefix + self._clerk.rng.randbytes(16).hex().encode()
-        sent = self._clerk.clock()
+        key = self._prefix + self._clerk._internals.rng.randbytes(16).hex().encode()
+        sent = self._clerk._internals.clock()
         seconds = min(self._ttl, max(until - self._loop.time(), QUERY_SECONDS))
         putting = asyncio.ensure_future(
             self._clerk.put(key, self._value, ttl=self._ttl, timeout=seconds)
         )
         # This query does not wait for other claims, because if the leader is unresponsive, the put
         # will soon find the next one.
-        queue_status = asyncio.ensure_future(self._clerk.queue_status(self._prefix, key, 0.0))
+        queue_status = asyncio.ensure_future(
+            self._clerk._internals.queue_status(self._prefix, key, 0.0)
+        )
         failure: ShardKVError | asyncio.CancelledError
         token: Token | None = None
         try:
@@ -314,7 +316,7 @@ class Lock:
 
     async def _watch_until_first(self, claim: "Claim", until: float) -> bool:
         """List and watch the queue until the claim is first. Return False if it is gone."""
-        backoff = Backoff(self._clerk.rng)
+        backoff = Backoff(self._clerk._internals.rng)
         while True:
             if claim.lost.is_set():
                 return False
@@ -391,7 +393,7 @@ class Claim:
 
     @property
     def is_sure(self) -> bool:
-        return self._validity.is_sure(self._clerk.clock())
+        return self._validity.is_sure(self._clerk._internals.clock())
 
     @property
     def sure_until(self) -> float:
@@ -399,7 +401,7 @@ class Claim:
 
     def check(self) -> None:
         """Raise `LockLost` if the claim is lost."""
-        if self._validity.is_lost(self._clerk.clock()):
+        if self._validity.is_lost(self._clerk._internals.clock()):
             self.mark_lost()
         if self.lost.is_set():
             raise LockLost
@@ -434,7 +436,7 @@ class Claim:
 
     async def _renew(self) -> None:
         """Start each renewal on schedule, even if earlier ones are pending, and detect loss."""
-        clock, period = self._clerk.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
+        clock, period = self._clerk._internals.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
         sent_at = self._validity.sent
         while not self.lost.is_set():
             is_answered = self._validity.sent >= sent_at
@@ -455,9 +457,9 @@ class Claim:
 
     async def _renew_claim(self, seconds: float) -> None:
         """Renew the claim, retrying for up to `seconds`."""
-        clock, sent = self._clerk.clock, self._clerk.clock()
+        clock, sent = self._clerk._internals.clock, self._clerk._internals.clock()
         try:
-            gone = await self._clerk.renew_ttls({self.key: self.token}, seconds)
+            gone = await self._clerk._internals.renew_ttls({self.key: self.token}, seconds)
         except Closed:
             self.mark_lost()
         except IncompatibleCluster as error:

@@ -174,14 +174,22 @@ class RetryPolicy:
         return seconds
 
 
+class TransactionInternals(Protocol):
+    """The members of `ClientInternals` that a transaction function or a snapshot needs."""
+
+    key_queues: KeyQueues
+
+    def retry_policy(self, timeout: float | None) -> RetryPolicy: ...
+    async def read_row(self, key: bytes, timeout: float | None = ...) -> Row: ...
+
+
 class TransactionStore(Protocol):
     """The members of `Clerk` that a transaction function or a snapshot needs."""
 
-    turns: KeyQueues
+    @property
+    def _internals(self) -> TransactionInternals: ...
 
-    def retry_policy(self, timeout: float | None) -> RetryPolicy: ...
     async def get_row(self, key: bytes, *, timeout: float | None) -> Row: ...
-    async def row_of(self, key: bytes, timeout: float | None = ...) -> Row: ...
     async def txn(
         self, checks: Sequence[Checked], writes: Sequence[Written] = ..., *,
         session: ReadSession | None = ..., timeout: float | None = ...,
@@ -250,7 +258,7 @@ async def transact(
     clerk: TransactionStore, function: Callable[[Transaction], Awaitable[T]], timeout: float | None
 ) -> T:
     """Run the function until it commits without a conflict. See `Clerk.transact`."""
-    retry_policy = clerk.retry_policy(timeout)
+    retry_policy = clerk._internals.retry_policy(timeout)
     try:
         while True:
             transaction = Transaction(
@@ -270,9 +278,9 @@ async def transact(
                 if failure is not None:
                     raise failure
                 return result
-            await wait_for_turn(clerk.turns, rw_set.keys, retry_policy)
+            await wait_for_turn(clerk._internals.key_queues, rw_set.keys, retry_policy)
     finally:
-        clerk.turns.release(retry_policy.turn)
+        clerk._internals.key_queues.release(retry_policy.turn)
 
 
 def _check_awaitable(given: Awaitable[T]) -> Awaitable[T]:
@@ -304,7 +312,7 @@ async def try_commit(
     An attempt without a turn yields to local transactions that have queued for its keys.
     """
     checks, writes = request
-    if not retry_policy.turn and clerk.turns.is_contended(
+    if not retry_policy.turn and clerk._internals.key_queues.is_contended(
         [_key_bytes(each.key) for each in (*checks, *writes)]
     ):
         return False
@@ -339,7 +347,7 @@ async def wait_for_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: R
 
 async def release_turn(clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
     """Release the turn of a function that runs in another thread."""
-    clerk.turns.release(retry_policy.turn)
+    clerk._internals.key_queues.release(retry_policy.turn)
 
 
 def _key_bytes(key: bytes | str) -> bytes:

@@ -83,7 +83,7 @@ async def snapshot(
     timeout: float | None,
 ) -> Sequence[Row]:
     """Implement `Clerk.snapshot`. `read_locked` is `Transactions.snapshot`."""
-    retry_policy, conflicts = clerk.retry_policy(timeout), 0
+    retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0
     network, routing = operations.network, await operations.routing(retry_policy.remaining)
     loop = asyncio.get_running_loop()
     while True:
@@ -120,7 +120,9 @@ async def _read_all(
     found: list[Row] = []
     for at in range(0, len(keys), CONCURRENT_READS):
         batch = keys[at : at + CONCURRENT_READS]
-        rows = await asyncio.gather(*[clerk.row_of(key, retry_policy.remaining) for key in batch])
+        rows = await asyncio.gather(
+            *[clerk._internals.read_row(key, retry_policy.remaining) for key in batch]
+        )
         found += _reject_file_heads(batch, rows)
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:

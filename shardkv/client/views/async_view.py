@@ -58,7 +58,9 @@ class View(Generic[V]):
 
     async def contains(self, key: str, *, timeout: float | None = None) -> bool:
         """Return whether a key exists, without decoding its value."""
-        return (await self._clerk.row_of(self._schema.key(key), timeout)).value is not None
+        return (
+            await self._clerk._internals.read_row(self._schema.key(key), timeout)
+        ).value is not None
 
     async def put(
         self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None

@@ -2,11 +2,11 @@
 
 HTTP and typed gRPC use the node's own clerk, which has full access. Code that serves a restricted
 user never gets that clerk, only an `AuthorizedClerk`, which declares the keys and permission for
-each method. The wrapper denies by default: a method added to `Clerk` is unavailable until it is
-declared here.
+each method. The wrapper denies by default: a method added to `Clerk` or `ClientInternals` is
+unavailable until it is declared here.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
@@ -33,6 +33,8 @@ from shardkv.client.usage_reports import HotReport, UsageReport
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import IdempotencyRecord
+from shardkv.protocol.hinted_handoff import HintedWriteResult
+from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.usage import LIMIT_DEFAULT
 from shardkv.transactions import Checked, Done, Written
@@ -100,14 +102,11 @@ class AuthorizedClerk:
     get_row = _requires_permission(READ)(Clerk.get_row)
     get_with_ttl = _requires_permission(READ)(Clerk.get_with_ttl)
     get_living = get_with_ttl
-    get_ttl = _requires_permission(READ)(Clerk.get_ttl)
-    row_of = _requires_permission(READ)(Clerk.row_of)
     put = _requires_permission(WRITE)(Clerk.put)
     append = _requires_permission(WRITE)(Clerk.append)
     delete = _requires_permission(WRITE)(Clerk.delete)
     expire = _requires_permission(WRITE)(Clerk.expire)
     persist = _requires_permission(WRITE)(Clerk.persist)
-    write_or_keep = _requires_permission(HINTED_WRITE)(Clerk.write_or_keep)
     copies = _requires_permission(READ)(Clerk.copies)
     with_copies = _requires_permission(LIST)(Clerk.with_copies)
     merge = _requires_permission(HINTED_WRITE)(Clerk.merge)  # it accepts only siblings of this key
@@ -186,10 +185,6 @@ class AuthorizedClerk:
         self._authorize_range(prefix, options)
         return await self.clerk.count(prefix, **options)
 
-    async def count_deletable(self, keys: KeyRange, timeout: float | None) -> int:
-        self.require(LIST, keys.prefix)
-        return await self.clerk.count_deletable(keys, timeout)
-
     async def usage(self, prefix: bytes | str = b"", **options: Any) -> UsageReport:
         self.require(LIST, prefix)
         return await self.clerk.usage(prefix, **options)
@@ -209,6 +204,10 @@ class AuthorizedClerk:
         else:
             self.require(READ, key)
         return self.clerk.watch(prefix, key=key, **options)
+
+    @property
+    def _internals(self) -> "AuthorizedInternals":
+        return AuthorizedInternals(self)
 
     @property
     def files(self) -> "AuthorizedFiles":
@@ -234,6 +233,31 @@ class AuthorizedClerk:
 
 Store = Clerk | AuthorizedClerk
 """The client that serves a request: the node's own clerk for full access, otherwise a wrapper."""
+
+
+class AuthorizedInternals:
+    """The methods of `ClientInternals` that the endpoints may call for a restricted user."""
+
+    def __init__(self, store: AuthorizedClerk) -> None:
+        self._store, self._unrestricted = store, store.clerk._internals
+
+    def read_row(self, key: bytes, timeout: float | None = None) -> Awaitable[Row]:
+        self._store.require(READ, key)
+        return self._unrestricted.read_row(key, timeout)
+
+    def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Awaitable[TtlResult]:
+        self._store.require(READ, key)
+        return self._unrestricted.get_ttl(key, timeout=timeout)
+
+    def write_with_handoff(
+        self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
+    ) -> Awaitable[HintedWriteResult]:
+        self._store.require(HINTED_WRITE, key)
+        return self._unrestricted.write_with_handoff(key, value, timeout=timeout)
+
+    async def count_deletable(self, keys: KeyRange, timeout: float | None) -> int:
+        self._store.require(LIST, keys.prefix)
+        return await self._unrestricted.count_deletable(keys, timeout)
 
 
 class AuthorizedFiles:

@@ -132,7 +132,7 @@ class Backups:
 
 
 async def _read_everything(backup: BackupReader) -> dict[str, Any]:
-    rows = {row.key: row async for row in backup.list_for_export(b"")}
+    rows = {row.key: row async for row in backup._internals.list_for_export(b"")}
     stored = {name: ReadRow(row.value, row.version, None) for name, row in rows.items()}
     found: dict[str, Any] = {SIBLINGS: set()}
     async for row in backup.list(b"", values=True):

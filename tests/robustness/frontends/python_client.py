@@ -161,7 +161,7 @@ class Python:
 
     async def end_lease(self, key: str) -> bool:
         await self._state.pending.pop(("lease", key)).close()
-        return (await self._kv.row_of(key)).value is not None
+        return (await self._kv._internals.read_row(key)).value is not None
 
     async def snapshot(self, *keys: str) -> list[str | None]:
         return [decode(key, row.value) for key, row in (await self._kv.snapshot(keys)).items()]

@@ -67,7 +67,7 @@ async def fill(kv, rng, share=1.0):
 
 async def export(source, place: Path, prefix: bytes, keep_ttl: bool = True):
     async def rows():
-        async for row in source.list_for_export(prefix):
+        async for row in source._internals.list_for_export(prefix):
             yield row
         async for row in unlisted_siblings(source, prefix, True):
             yield row
@@ -85,7 +85,7 @@ def lines_of(export_file: Path):
 
 async def contents(kv):
     """Return what users see under each key, its version, and whether it has a TTL."""
-    stored = {row.key: row.value async for row in kv.list_stored(b"", values=True)}
+    stored = {row.key: row.value async for row in kv._internals.list_stored(b"", values=True)}
     redis, found = Keys(), {}
     redis.stored = stored
     async for key, version, value in kv.list(b"", values=True):
@@ -94,7 +94,7 @@ async def contents(kv):
                 value = ("file", await file.read())
         elif parse_head(value) is not None:
             value = ("list", redis.ask(b"LRANGE", key, b"0", b"-1"))
-        found[key] = (value, version, (await kv.get_ttl(key)).left_ms is not None)
+        found[key] = (value, version, (await kv._internals.get_ttl(key)).left_ms is not None)
     return found
 
 
@@ -167,9 +167,9 @@ def test_a_deleted_prefix_returns_and_existing_keys_stay(seed: int, run_import, 
                 assert after[key][1] > before[key][1], "an old version must never match again"
             assert omitted[Omission.EXISTING] == len(in_prefix & damaged.keys())
 
-            stored = [row async for row in kv.list_stored(b"")]
+            stored = [row async for row in kv._internals.list_stored(b"")]
             assert (await run_import(kv, path))[Omission.EXISTING] == len(in_prefix)
-            assert [row async for row in kv.list_stored(b"")] == stored
+            assert [row async for row in kv._internals.list_stored(b"")] == stored
 
     asyncio.run(main())
 

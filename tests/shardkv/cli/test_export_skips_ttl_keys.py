@@ -23,7 +23,7 @@ def test_keys_with_a_ttl_are_identified() -> None:
             await kv.put_many({f"{number:04}": "v" for number in range(1200)})
             for number in range(7, 1200, 100):
                 await kv.expire(f"{number:04}", 60)
-            rows = [row async for row in with_ttls(kv, kv.list_for_export(b""))]
+            rows = [row async for row in with_ttls(kv, kv._internals.list_for_export(b""))]
             found = [row.key for row, ttl in rows if ttl is not None]
             assert found == [b"%04d" % number for number in range(7, 1200, 100)]
             assert len(rows) == 1200
@@ -38,7 +38,7 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
             await kv.put("rewritten", "old", ttl=60)
 
             async def listed() -> AsyncIterator[Listed]:
-                async for row in kv.list_for_export(b""):
+                async for row in kv._internals.list_for_export(b""):
                     yield row
                 await kv.delete("gone")
                 await kv.put("rewritten", "new")
@@ -65,10 +65,10 @@ def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: boo
         await clerk.persist("persisted")
         permanent = [b"overwritten", b"persisted", b"plain"]
 
-        rows = [row async for row in clerk.list_for_export(b"")]
+        rows = [row async for row in clerk._internals.list_for_export(b"")]
         marked = [row.key for row in rows if isinstance(row, PermanentRow)]
         assert marked == ([] if old_nodes else permanent)
-        exported = [each async for each in with_ttls(clerk, clerk.list_for_export(b""))]
+        exported = [each async for each in with_ttls(clerk, clerk._internals.list_for_export(b""))]
         assert [row for row, _ in exported] == rows
         assert [row.key for row, ttl in exported if ttl is None] == permanent
 
@@ -81,8 +81,10 @@ def test_permanent_keys_are_exported_without_a_request_each(
     async def main() -> None:
         async with aio.open(":memory:") as kv:
             await kv.put_many({"a": "1", "b": "2"})
-            monkeypatch.delattr(type(kv), "get_ttl")
-            assert len([row async for row in with_ttls(kv, kv.list_for_export(b""))]) == 2
+            monkeypatch.delattr(type(kv._internals), "get_ttl")
+            assert (
+                len([row async for row in with_ttls(kv, kv._internals.list_for_export(b""))]) == 2
+            )
 
     asyncio.run(main())
 
@@ -103,7 +105,7 @@ def test_export_from_a_cluster_without_ttl_support_reports_no_ttls() -> None:
         for key in keys:
             await clerk.put(key, "v")
 
-        rows = with_ttls(clerk, clerk.list_for_export(b""))
+        rows = with_ttls(clerk, clerk._internals.list_for_export(b""))
         assert {row.key: ttl async for row, ttl in rows} == dict.fromkeys(keys)
         assert await clerk.remaining(b"1") is None
 

@@ -57,11 +57,14 @@ async def test_the_ttl_of_a_file_and_of_a_full_value_can_be_changed():
             await file.write(bytes(20_000))
 
         for key in (b"full", b"file"):
-            value, _ = await kv.row_of(key)
+            value, _ = await kv._internals.read_row(key)
             assert await fenced.expire(key, 600)
             assert 590 < await kv.remaining(key) <= 600
             assert await fenced.persist(key)
-            assert (await kv.remaining(key), (await kv.row_of(key)).value) == (None, value)
+            assert (await kv.remaining(key), (await kv._internals.read_row(key)).value) == (
+                None,
+                value,
+            )
         assert not await fenced.expire(b"absent", 600)
 
 

@@ -356,7 +356,7 @@ def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> 
 
     A real deadline may pass while a retry is in flight, and the outcome is then rightly unknown.
     """
-    engine, stopping = world.kv._wrapped.engine, world.nodes[0]
+    engine, stopping = world.kv._wrapped._internals.engine, world.nodes[0]
 
     def was_rejected_again() -> bool:
         is_waiting = any(write.send_count > 1 and not write.in_flight for write in engine._pending)
@@ -448,7 +448,7 @@ def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
 
     log = world.kv.get("log", b"")
     assert at > 50
-    assert world.kv._wrapped.engine.shared.budget.operations == 0
+    assert world.kv._wrapped._internals.engine.shared.budget.operations == 0
     assert max(log.count(b"[%d]" % step) for step in range(at + 1)) == 1
 
 
@@ -523,7 +523,7 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
 
     world.hooks.append(hold)
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
-        patch.setattr(world.kv._wrapped.engine._links[1], "_attempt_timeout", 60.0)
+        patch.setattr(world.kv._wrapped._internals.engine._links[1], "_attempt_timeout", 60.0)
         patch.setattr(leader_link, "CALL_SECONDS", 60.0)
         offers: list[Offer] = []  # like a hung node, this one does not close its sockets
         patch.setattr(Offer, "close", lambda offer: offers.append(offer))

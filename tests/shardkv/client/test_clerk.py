@@ -760,7 +760,7 @@ def test_stale_configuration_is_ignored() -> None:
 
         clerk._operations._cluster_view.apply_view(old)
 
-        assert clerk.config == store.config
+        assert clerk._internals.config == store.config
 
     with_clerk(story)
 

@@ -18,11 +18,12 @@ from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import ConfigNumber, Directory, GroupMember, GroupRecord, View
-from shardkv.client.clerk import CONCURRENT_RENEWALS_MAX, Clerk
+from shardkv.client.clerk import Clerk
 from shardkv.client.engine.leader_link import CALL_SECONDS, DISK_FULL_WAIT_SECONDS
 from shardkv.client.engine.link import EAGER_OPERATIONS, LINGER_SECONDS
 from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_PER_SHARD_MAX, ShardSessions
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.internals import CONCURRENT_RENEWALS_MAX
 from shardkv.errors import (
     DiskFull,
     InvalidArgument,
@@ -851,7 +852,7 @@ def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatc
             return list(part)
 
         keys = {b"%d" % number: Version(1) for number in range(500)}
-        assert sorted(await clerk._call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
+        assert sorted(await clerk._internals.call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
         assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 
     with_clerk(story)

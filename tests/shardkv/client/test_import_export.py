@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter
 from shardkv.client.import_export import BATCH_ROWS, with_ttls
+from shardkv.client.internals import ClientInternals
 from shardkv.interchange.native import FilePart
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
@@ -47,21 +49,21 @@ def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str
 def test_a_key_that_is_rewritten_continuously_is_exported_with_the_ttl_of_its_value(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    life, hours = aio.Store.get_ttl, iter(range(2, 10))
+    life, hours = ClientInternals.get_ttl, iter(range(2, 10))
 
     async def rewriting(kv: aio.Store, key: bytes) -> TtlResult:
         ttl = next(hours)
         await kv.put(key, str(ttl), ttl=3600 * ttl)
-        return await life(kv, key)
+        return await life(kv._internals, key)
 
     async def main() -> None:
         async with aio.open(":memory:", shards=4) as kv:
             await kv.put("k", "1", ttl=3600)
+            monkeypatch.setattr(kv._internals, "get_ttl", partial(rewriting, kv))
             ((row, ttl),) = [each async for each in with_ttls(kv, kv.list(values=True))]
         assert row.value is not None and ttl is not None
         assert int(row.value) == round(ttl / 3600) > 1
 
-    monkeypatch.setattr(aio.Store, "get_ttl", rewriting)
     asyncio.run(main())
 
 

@@ -72,7 +72,9 @@ async def export(kv: aio.Store, place: Path, kind: str, prefix: bytes = b"") -> 
     """Export with TTLs, and return the file and the warnings."""
     if kind == "native":
         with ExportWriter(place, prefix, keep_ttl=True) as writer:
-            _, omitted = await write_rows(kv, kv.list_for_export(prefix), writer, keep_ttl=True)
+            _, omitted = await write_rows(
+                kv, kv._internals.list_for_export(prefix), writer, keep_ttl=True
+            )
         return place / NAME, "\n".join(warnings_for(omitted))
     with warned() as messages:
         await kv.export_file(place / f"out.{kind}", prefix)
@@ -323,12 +325,12 @@ async def test_a_key_that_is_due_but_not_yet_expired_is_counted(
     kv: aio.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await kv.put("lease", "1", ttl=60)
-    get_ttl = kv.get_ttl
+    get_ttl = kv._internals.get_ttl
 
     async def after_an_election(key: bytes) -> TtlResult:
         return (await get_ttl(key))._replace(left_ms=0)
 
-    monkeypatch.setattr(kv, "get_ttl", after_an_election)
+    monkeypatch.setattr(kv._internals, "get_ttl", after_an_election)
 
     assert await kv.export_file(tmp_path / "out.jsonl") == (0, 0, 1, 0)
 
@@ -384,7 +386,7 @@ async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
 
     async def listing() -> AsyncIterator[Listed]:
         await write(before)
-        rows = [row async for row in kv.list_for_export(b"q")]
+        rows = [row async for row in kv._internals.list_for_export(b"q")]
         await write(after)
         for row in rows:
             yield row

@@ -44,14 +44,14 @@ def test_ttl_change_times_out_if_the_key_is_always_overwritten(
 ) -> None:
     async def main() -> None:
         async with two_clients() as (kv, other):
-            set_ttls = kv.set_ttls
+            set_ttls = kv._internals.set_ttls
 
             async def after_an_overwrite(*arguments: Any, **options: Any) -> Any:
                 await other.put("k", "v", ttl=500)
                 return await set_ttls(*arguments, **options)
 
             await other.put("k", "v", ttl=500)
-            monkeypatch.setattr(kv, "set_ttls", after_an_overwrite)
+            monkeypatch.setattr(kv._internals, "set_ttls", after_an_overwrite)
             async with times_out("kept being overwritten"):
                 if call == "expire":
                     await kv.expire("k", 5, timeout=TIMEOUT)

@@ -233,7 +233,8 @@ def test_conflicts_are_retried_only_until_the_timeout(
         started = loop.time()
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(world.fronts[0].clerk, write, conflict)
+            clerk = world.fronts[0].clerk
+            patch.setattr(clerk if write in dir(clerk) else clerk._internals, write, conflict)
             async with asyncio.timeout(3):
                 answer = await world.http.ask(method, f"{path}?timeout=1", DATA[:size], headers)
 

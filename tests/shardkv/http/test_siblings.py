@@ -28,7 +28,7 @@ async def cut_off(world: World) -> tuple[Clerk, Clerk]:
     keeper = node.assembly.start_hinted_handoff(
         node.drive.disk(HINTS), ["cart/"], wall_ms=lambda: 0
     )
-    clerk.set_hint_node(HintedHandoffService(keeper).execute)
+    clerk._internals.hints.use_node(HintedHandoffService(keeper).execute)
     assert (await world.http.put("/kv/cart/7?consistency=one", "tea")).json()["version"] == 1
     await clerk.put("cart/8", "salt")
     await asyncio.sleep(1)

@@ -61,7 +61,7 @@ class Store:
         return [row.key async for row in self.kv.list(HIDDEN) if not row.key.startswith(RECORDS)]
 
     async def expiring(self, keys: list[bytes]) -> list[bool]:
-        return [(await self.kv.get_ttl(key)).left_ms is not None for key in keys]
+        return [(await self.kv._internals.get_ttl(key)).left_ms is not None for key in keys]
 
     async def notice(self) -> None:
         """Run c1, and wait until the collector may give up the records that it noticed."""
@@ -81,14 +81,15 @@ class Store:
 
     def before(self, method: str, rival: Callable[[], Awaitable[object]]) -> None:
         """Run `rival` just before the next call of a client method."""
-        call = getattr(self.kv, method)
+        owner = self.kv if method in dir(self.kv) else self.kv._internals
+        call = getattr(owner, method)
 
         async def raced(*args: Any, **kwargs: Any) -> Any:
-            delattr(self.kv, method)
+            delattr(owner, method)
             await rival()
             return await call(*args, **kwargs)
 
-        setattr(self.kv, method, raced)
+        setattr(owner, method, raced)
 
     async def stalled_write(self) -> Callable[[], Awaitable[None]]:
         """Start a write that stalls before w4. Return a function that lets it finish."""
@@ -117,7 +118,8 @@ async def open_store(content: bytes | None = None) -> AsyncIterator[Store]:
         if content is not None:
             await store.write(content)
         yield store
-        assert not [name for name in vars(store.kv) if hasattr(type(store.kv), name)], (
+        owners = store.kv, store.kv._internals
+        assert not [name for one in owners for name in vars(one) if hasattr(type(one), name)], (
             "a planned race never ran"
         )
 
@@ -209,7 +211,7 @@ async def test_a_file_with_a_missing_chunk_is_not_committed() -> None:
 
         async def expire_a_chunk() -> None:
             assert await store.records(), "the record must exist before any chunk is permanent"
-            await store.kv.set_ttls({(await store.chunks())[0]: Version(0)}, 1_000)
+            await store.kv._internals.set_ttls({(await store.chunks())[0]: Version(0)}, 1_000)
             await asyncio.sleep(2)
 
         store.before("set_ttls", expire_a_chunk)
@@ -239,14 +241,14 @@ async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
 
         async def arrive_late(*args: Any, **kwargs: Any) -> Any:
             await asyncio.sleep(1)
-            return await store.kv.set_ttls(*args, **kwargs)
+            return await store.kv._internals.set_ttls(*args, **kwargs)
 
         def send_slowly(*args: Any, **kwargs: Any) -> Awaitable[Any]:
-            del store.kv.set_ttls
+            del store.kv._internals.set_ttls
             renewing.set()
             return asyncio.shield(arrive_late(*args, **kwargs))  # Cancelling recalls no request.
 
-        vars(store.kv)["set_ttls"] = send_slowly
+        vars(store.kv._internals)["set_ttls"] = send_slowly
         async with store.files.open("f", "wb") as writer:
             await writer.write(NEW)
             await renewing.wait()
@@ -378,7 +380,7 @@ async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent
         await store.notice()
         await store.collector.collect()
         last = (await store.chunks())[-1]
-        await store.kv.set_ttls({last: Version(0)}, 0)
+        await store.kv._internals.set_ttls({last: Version(0)}, 0)
         await asyncio.sleep(KEPT * 1.5)
 
         await store.collector.collect()
@@ -394,13 +396,13 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
         long, short, _ = await store.chunks()
         await store.files.delete("f")
         await store.notice()
-        await store.kv.set_ttls({long: Version(0)}, 600_000)
-        await store.kv.set_ttls({short: Version(0)}, 1_000)
+        await store.kv._internals.set_ttls({long: Version(0)}, 600_000)
+        await store.kv._internals.set_ttls({short: Version(0)}, 1_000)
 
         await store.collector.collect()
 
-        assert 1_000 < ((await store.kv.get_ttl(long)).left_ms or 0) <= KEPT * 1000
-        assert 0 < ((await store.kv.get_ttl(short)).left_ms or 0) <= 1_000
+        assert 1_000 < ((await store.kv._internals.get_ttl(long)).left_ms or 0) <= KEPT * 1000
+        assert 0 < ((await store.kv._internals.get_ttl(short)).left_ms or 0) <= 1_000
 
 
 @in_virtual_time

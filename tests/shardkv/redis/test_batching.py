@@ -33,13 +33,14 @@ def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     counts = dict.fromkeys(("txn", "get_with_ttl", "get_ttl"), 0)
 
     def count(name: str) -> None:
-        whole = getattr(kv, name)
+        owner = kv._internals if name == "get_ttl" else kv
+        whole = getattr(owner, name)
 
         def act(*args: object, **more: object) -> object:
             counts[name] += 1
             return whole(*args, **more)
 
-        monkeypatch.setattr(kv, name, act)
+        monkeypatch.setattr(owner, name, act)
 
     for name in counts:
         count(name)

@@ -179,7 +179,7 @@ def test_a_fast_path_command_that_its_client_abandons_frees_its_capacity(command
 
     async def scenario(world: World) -> None:
         client = await client_of_a_dead_cluster(world)
-        budget = world.account().kv.engine.shared.budget
+        budget = world.account().kv._internals.engine.shared.budget
 
         client.send(command)
         await asyncio.sleep(0.5)

@@ -149,8 +149,8 @@ def test_failed_watch_aborts_exec_and_failed_flushdb_is_outcome_unknown(
         async with served(tmp_path) as (gateway, client), wired(gateway.port) as wire:
             await client.set("a", 1)
             assert gateway.accounts.anonymous is not None
-            clerk = type(gateway.accounts.anonymous.kv)
-            monkeypatch.setattr(clerk, "get_ttl", fail)
+            clerk = gateway.accounts.anonymous.kv
+            monkeypatch.setattr(clerk._internals, "get_ttl", fail)
             monkeypatch.setattr(clerk, "delete", fail)
 
             lines = ("WATCH a", "MULTI", "SET a 2", "EXEC", "GET a")

@@ -77,7 +77,7 @@ def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.Monk
         await asyncio.sleep(1)
         assert await client.ask("DEL a b c") == 3
         await asyncio.sleep(1)
-        assert not [row.key async for row in world.kv.list_stored(b"{")]
+        assert not [row.key async for row in world.kv._internals.list_stored(b"{")]
 
     monkeypatch.setattr(committer, "DROPPED_MAX", 2)
     played(scenario)
@@ -210,7 +210,7 @@ async def test_a_cached_head_is_validated_in_the_request_for_its_segment(world: 
     reader, kv = world.client(1), world.account(1).kv
     await world.client().ask(["RPUSH", "q", *[member * 25 for member in MEMBERS]])
     assert await reader.ask("LINDEX q 0") == MEMBERS[0] * 25
-    transport, calls = kv.engine._transport, []
+    transport, calls = kv._internals.engine._transport, []
     call = transport.call
 
     def counted(*arguments, **options):

@@ -187,7 +187,9 @@ def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str)
         await other.ask("COPY k c")
         assert await members(other, kind, "k") == MEMBERS
         (home,) = [
-            row.key async for row in world.kv.list_stored(b"{k}/") if row.key.count(b"/") == 2
+            row.key
+            async for row in world.kv._internals.list_stored(b"{k}/")
+            if row.key.count(b"/") == 2
         ]
         await world.kv.put(home + b"/1", encode_segment(Leaf()))
         await segment_gc.sweep(world.kv, b"{")
@@ -284,7 +286,7 @@ async def test_missing_segment_gives_an_error_and_del_still_works(
     world: World,
 ) -> None:
     await fill(world.client(), "list", "k")
-    await world.kv.delete(max([row.key async for row in world.kv.list_stored(b"{k}/")]))
+    await world.kv.delete(max([row.key async for row in world.kv._internals.list_stored(b"{k}/")]))
     client = world.client(1)
 
     for commands in (["LRANGE k 0 -1"], ["COPY k c"], ["MULTI", "LREM k 0 x", "EXEC"]):

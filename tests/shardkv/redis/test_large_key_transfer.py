@@ -120,7 +120,7 @@ async def exported(world: World, prefix: str = "") -> list[Row]:
     selection, exporter = ExportFilter(world.kv, keep_ttl=False), SegmentExporter(world.kv)
     return [
         (row.key, row.value or b"")
-        async for listed in world.kv.list_stored(prefix.encode(), values=True)
+        async for listed in world.kv._internals.list_stored(prefix.encode(), values=True)
         if await selection.admits(listed, None)
         async for row, _ in exporter.complete(listed, None)
     ]

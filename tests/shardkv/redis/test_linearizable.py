@@ -134,8 +134,8 @@ async def test_write_that_may_still_commit_returns_outcome_unknown(world: World)
     client = world.client()
     await client.ask("INCR h")
     (shard,) = await world.kv.shards_of(["h"])
-    assert world.kv.config is not None
-    leader = world.cluster.leader(world.kv.config.shards[shard])
+    assert world.kv._internals.config is not None
+    leader = world.cluster.leader(world.kv._internals.config.shards[shard])
     others = [node for node in world.cluster.nodes.values() if node is not leader]
     for node in others:
         node.crash()

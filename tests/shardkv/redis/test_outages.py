@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 async def lost_quorum(world: World, key: str = "q") -> AsyncIterator[None]:
     """Leave only the key's leader running, which accepts writes but cannot commit them."""
     (shard,) = await world.kv.shards_of([key])
-    assert world.kv.config is not None
-    leader = world.cluster.leader(world.kv.config.shards[shard])
+    assert world.kv._internals.config is not None
+    leader = world.cluster.leader(world.kv._internals.config.shards[shard])
     others = [node for node in world.cluster.nodes.values() if node is not leader]
     for node in others:
         node.crash()

@@ -27,7 +27,7 @@ NATIVE_VALUES = [b"", b"k", b"other", b"missing", b'{"a": 1}', b"x" * 5000, MARK
 
 
 async def versions(world: World) -> dict[bytes, int]:
-    return {row.key: row.version async for row in world.kv.list_stored(b"{")}
+    return {row.key: row.version async for row in world.kv._internals.list_stored(b"{")}
 
 
 @story

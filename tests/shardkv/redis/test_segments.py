@@ -272,7 +272,9 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def stored(world: World) -> dict[bytes, bytes]:
-    rows = [row async for row in world.kv.list_stored(values=True) if row.key != SWEEPER_KEY]
+    rows = [
+        row async for row in world.kv._internals.list_stored(values=True) if row.key != SWEEPER_KEY
+    ]
     return {row.key: row.value or b"" for row in rows}
 
 
@@ -486,5 +488,5 @@ async def test_a_large_command_may_outlast_the_timeout_while_it_makes_progress(
         patch.setattr(kv, "put_many", slow_put_many)
         begun = time()
         assert await filled(client) == len(ITEMS)
-    assert time() - begun > 1.5 * kv.engine.resolve_timeout(None)
+    assert time() - begun > 1.5 * kv._internals.engine.resolve_timeout(None)
     assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS

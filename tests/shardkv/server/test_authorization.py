@@ -476,14 +476,14 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
     async def story(world: AuthorizedCluster) -> None:
         world.change(OTHER._replace(reads=(b"web/",)))
         await write_file(world.clerk(WRITER), b"web/file")
-        file = decode_head((await world.ops.row_of(b"web/file")).value).id
+        file = decode_head((await world.ops._internals.read_row(b"web/file")).value).id
         chunk, record = chunk_key(file, 0), record_key(file)
-        before = [await world.ops.row_of(key) for key in (chunk, record)]
+        before = [await world.ops._internals.read_row(key) for key in (chunk, record)]
         own, version = Record(b"other/f", 2).encode(), before[1].version
         other = world.clerk(OTHER)
         for harm in (
-            lambda: other.set_ttls({chunk: 0}, 1000),
-            lambda: other.set_ttls({record: 0}, 1000),
+            lambda: other._internals.set_ttls({chunk: 0}, 1000),
+            lambda: other._internals.set_ttls({record: 0}, 1000),
             lambda: other.put(chunk, "x", ttl=600),
             lambda: other.put(chunk, "x", ttl=600, if_version=before[0].version),
             lambda: other.put(chunk_key(file, 7), "x", if_version=0),
@@ -495,9 +495,9 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
             lambda: other.put(record_key("0" * 32), Record(b"web/f", 2).encode(), if_version=0),
             lambda: other.put(idempotency_record_key(b"n"), "x", ttl=600, if_version=0),
             lambda: other.list_page(HIDDEN + b"c/"),
-            lambda: world.clerk(READER).set_ttls({chunk: 0}, 0),
+            lambda: world.clerk(READER)._internals.set_ttls({chunk: 0}, 0),
             lambda: world.clerk(READER).put(chunk_key(file, 7), "x", ttl=600, if_version=0),
-            lambda: world.clerk(WATCHER).row_of(chunk),
+            lambda: world.clerk(WATCHER)._internals.read_row(chunk),
         ):
             with pytest.raises(NotAllowed):
                 await harm()
@@ -505,9 +505,9 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
         early = Mutation(Op.PUT, shard, session, 1, 1, record, own, version + 1)
         assert (await world.ask(OTHER, early)).code is Code.VERSION_MISMATCH
 
-        assert not await world.clerk(READER).set_ttls({chunk: 0}, None)
-        assert [await world.ops.row_of(key) for key in (chunk, record)] == before
-        assert (await world.ops.get_ttl(chunk)).left_ms is None
+        assert not await world.clerk(READER)._internals.set_ttls({chunk: 0}, None)
+        assert [await world.ops._internals.read_row(key) for key in (chunk, record)] == before
+        assert (await world.ops._internals.get_ttl(chunk)).left_ms is None
         assert await read_file(other, b"web/file") == DATA
 
     with_users(story)
@@ -518,9 +518,9 @@ def test_forged_file_head_cannot_read_another_users_file() -> None:
 
     async def story(world: AuthorizedCluster) -> None:
         await write_file(world.ops, b"web/file")
-        head = (await world.ops.row_of(b"web/file")).value
+        head = (await world.ops._internals.read_row(b"web/file")).value
         assert head is not None
-        await world.clerk(OTHER).put_with_ttl_format(b"other/file", head, None, 5)
+        await world.clerk(OTHER)._internals.put_with_ttl_format(b"other/file", head, None, 5)
 
         with pytest.raises(NotAllowed, match="may not read this file"):
             await AuthorizedClerk(world.ops, OTHER.permissions).files.open(b"other/file")
@@ -550,20 +550,22 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
         reader, unseen = world.clerk(READER), chunk_key("0" * 32, 0)
         await world.ops.put(unseen, "of a file that is being written")
         assert (
-            (await reader.row_of(unseen)).value is (await reader.near_row_of(unseen)).value is None
+            (await reader._internals.read_row(unseen)).value
+            is (await reader._internals.read_stale_row(unseen)).value
+            is None
         )
-        chunk = chunk_key(decode_head((await reader.row_of(b"web/file")).value).id, 0)
+        chunk = chunk_key(decode_head((await reader._internals.read_row(b"web/file")).value).id, 0)
         assert (
-            await reader.row_of(chunk)
-            == await reader.near_row_of(chunk)
-            == await world.ops.row_of(chunk)
+            await reader._internals.read_row(chunk)
+            == await reader._internals.read_stale_row(chunk)
+            == await world.ops._internals.read_row(chunk)
         )
 
         async with reader.files.open("web/file") as file:
             world.change(user("reader", reads=[b"else/"]))
             for read in (
                 file.read,
-                lambda: reader.row_of(chunk),
+                lambda: reader._internals.read_row(chunk),
                 lambda: reader.get_living(chunk),
                 lambda: reader.txn([Value(chunk, "a guess")]),
             ):

@@ -13,6 +13,7 @@ import pytest
 
 import shardkv
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes import files as client
 from shardkv.client.recipes.files import IN_FLIGHT_MIN, FileWriter, UploadWindow
 from shardkv.errors import OutcomeUnknown, Unavailable
@@ -393,12 +394,12 @@ def test_in_flight_renewal_does_not_expire_committed_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 2.0)
-    set_ttls = Clerk.set_ttls
+    set_ttls = ClientInternals.set_ttls
     held_up: list[asyncio.Task[Any]] = []
     renews = asyncio.Event()
-    writers: list[Clerk] = []
+    writers: list[ClientInternals] = []
 
-    async def late(kv: Clerk, keys: Any, ms: int | None, **named: Any) -> Any:
+    async def late(kv: ClientInternals, keys: Any, ms: int | None, **named: Any) -> Any:
         """Like a frame queued at a node, the renewal is applied even if its sender gives up."""
 
         async def on_its_way() -> Any:
@@ -412,8 +413,8 @@ def test_in_flight_renewal_does_not_expire_committed_chunks(
         return await asyncio.shield(held_up[-1])
 
     async def story(kv: Clerk) -> None:
-        writers.append(kv)
-        monkeypatch.setattr(Clerk, "set_ttls", late)
+        writers.append(kv._internals)
+        monkeypatch.setattr(ClientInternals, "set_ttls", late)
         async with kv.files.open("f", "wb") as f:
             await f.write(LONG)
             await renews.wait()
@@ -536,7 +537,7 @@ def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.Mon
         await put(kv, "f", OTHER)
         async with kv.files.open("f") as f:
             with monkeypatch.context() as patch, pytest.raises(Unavailable):
-                patch.setattr(Clerk, "near_row_of", away)
+                patch.setattr(ClientInternals, "read_stale_row", away)
                 await f.read(5)
 
             assert await f.read(5) == OTHER[:5]

@@ -54,6 +54,7 @@ class Keys:
     """
 
     def __init__(self, rng: Random, failure_rate: float) -> None:
+        self._internals = self
         self.rng = rng
         self.failure_rate = failure_rate
         self.lives: dict[bytes, Life] = {}
@@ -147,18 +148,18 @@ class Keys:
             groups = {key[-1] % 2 for key in checked if key in chunks}
             assert groups == {key[-1] % 2 for key in chunks}
 
-    async def row_of(self, key: bytes, timeout: float | None) -> Row:
+    async def read_row(self, key: bytes, timeout: float | None) -> Row:
         await self.on_its_way()
         row = self.now(key)
         await self.answer(False)
         return row
 
     async def start_get(self, key: bytes) -> RowWithTtl:
-        return RowWithTtl(*await self.row_of(key, None), None)
+        return RowWithTtl(*await self.read_row(key, None), None)
 
-    async def near_row_of(self, key: bytes, timeout: float | None) -> Row:
+    async def read_stale_row(self, key: bytes, timeout: float | None) -> Row:
         """Read from a replica that may not have the row yet."""
-        return ABSENT if self.rng.random() < 0.1 else await self.row_of(key, timeout)
+        return ABSENT if self.rng.random() < 0.1 else await self.read_row(key, timeout)
 
     async def set_ttls(
         self, keys: Mapping[bytes, Version], ms: int | None, *, timeout: float | None = None
@@ -350,10 +351,12 @@ class World:
     def clerk(self) -> Any:
         return SimpleNamespace(
             files=self.files,
-            start_get=self.keys.start_get,
             put=self.keys.put,
-            set_ttls=self.keys.set_ttls,
-            get_ttl=self.keys.get_ttl,
+            _internals=SimpleNamespace(
+                start_get=self.keys.start_get,
+                set_ttls=self.keys.set_ttls,
+                get_ttl=self.keys.get_ttl,
+            ),
             delete=self.keys.delete,
         )
 
@@ -452,8 +455,8 @@ def test_file_commit_racing_any_gc_step_is_safe(call: int, monkeypatch: pytest.M
 
         monkeypatch.setattr(keys, "txn", late)
         clerk.files = SimpleNamespace(names=step(world.files.names))
-        clerk.start_get = step(clerk.start_get)
-        clerk.put, clerk.set_ttls = step(clerk.put), step(clerk.set_ttls)
+        clerk._internals.start_get = step(clerk._internals.start_get)
+        clerk.put, clerk._internals.set_ttls = step(clerk.put), step(clerk._internals.set_ttls)
         cleaner = FileGarbageCollector(keys.server(), lambda: clerk)
         writing = asyncio.ensure_future(written(world.files, b"x" * 35))
         async with asyncio.timeout(HOUR):

@@ -89,7 +89,7 @@ def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.Mo
 
             clerk.silent = {1}
             await asyncio.sleep(3 * TTL)
-            assert clerk.there() == {key for key in keys if clerk.shard_of(key) != 1}
+            assert clerk.there() == {key for key in keys if clerk._internals.shard_of(key) != 1}
             clerk.silent = set()
             await asyncio.sleep(TTL)
             assert lease.lost.is_set()

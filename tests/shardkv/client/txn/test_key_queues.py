@@ -99,7 +99,8 @@ def test_cancelled_waiter_releases_its_reserved_keys() -> None:
 
 class _Clerk:
     def __init__(self, rng: Random) -> None:
-        self.turns, self._rng = KeyQueues(), rng
+        self._internals = self
+        self.key_queues, self._rng = KeyQueues(), rng
 
     def retry_policy(self, timeout: float) -> RetryPolicy:
         loop = asyncio.get_running_loop()
@@ -159,7 +160,7 @@ def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
         assert told["done"] == int(store.row.value or 0)
         assert told["done"] + told["not done"] == 400
         assert told["not done"], "the test needs some timeouts"
-        assert not store.turns.has_holders
+        assert not store._internals.key_queues.has_holders
 
     run(main(), seed=seed)
 
@@ -179,7 +180,7 @@ class _Changing(_Clerk):
 def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:
     async def main() -> None:
         store, keys = _Changing(Random(1)), [b"a"]
-        turns = store.turns
+        turns = store._internals.key_queues
         held = await turns.acquire([b"b"])
 
         async def function(t: Transaction) -> None:

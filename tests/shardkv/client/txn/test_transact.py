@@ -107,7 +107,7 @@ def test_interrupted_transact_releases_its_keys(kv: shardkv.Store, when: str) ->
     with pytest.raises(KeyboardInterrupt):
         waits_for_its_turn(kv, strikes)
 
-    assert not kv._wrapped.turns.has_holders
+    assert not kv._wrapped._internals.key_queues.has_holders
 
 
 def test_close_after_commit_does_not_fail_transact(kv: shardkv.Store) -> None:

@@ -8,52 +8,24 @@ import pytest
 
 from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
+from shardkv.client.key_range import KeyRange
 from shardkv.client.recipes.files import Files
 from shardkv.errors import NotAllowed
-from shardkv.node.auth.authorized_store import AuthorizedClerk, AuthorizedFiles
+from shardkv.node.auth.authorized_store import AuthorizedClerk, AuthorizedFiles, AuthorizedInternals
 from shardkv.transactions import AtLeast
 from shardkv.types import Put
+from tests.support.one_node import in_virtual_time
 
 NOT_OFFERED = {
     # The endpoints use other methods for these.
     *("get", "get_many", "put_many", "add", "remaining", "transact"),
-    # For long-lived clients, and for the client's own components.
-    *("at_one_node", "set_hint_node"),  # for hinted handoff
-    *(
-        "view",
-        "cache",
-        "lease",
-        "lock",
-        "holder",
-        "queue_status",
-        "retry_policy",
-        "turns",
-        "rng",
-        "clock",
-        "shard_of",
-    ),
-    *(
-        "near_row_of",
-        "put_with_ttl_format",
-        "txn_at",
-        "renew_ttls",
-        "set_ttls",
-        "shards_of",
-        "config",
-    ),
-    *(
-        "start_get",
-        "start_get_ttl",
-        "start_put",
-    ),  # for the Redis gateway, which has a client per user
-    *("list_stored", "is_internal", "delete_listed"),  # for gateways, exports and fenced deletes
-    "read_locked",  # also for the Redis gateway
-    *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
-    *("compact", "compacts_with"),  # for an embedded store
+    # For long-lived clients.
+    *("view", "cache", "lease", "lock", "holder", "shards_of"),
+    "compact",  # for an embedded store
     # These use the caller's file system.
-    *("import_file", "export_file", "list_for_export"),
+    *("import_file", "export_file"),
     # Only the node itself calls these.
-    *("aclose", "close", "closes_with", "check_cluster", "stop"),
+    *("aclose", "close"),
 }
 """The client methods that restricted users do not get. Every new method must be added either to
 `AuthorizedClerk` or here."""
@@ -64,11 +36,25 @@ def methods(kind: type) -> set[str]:
 
 
 def test_every_clerk_method_is_authorized_or_excluded() -> None:
-    assert (
-        methods(Clerk) | {"turns", "rng", "clock"}
-        == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
-    )
+    assert methods(Clerk) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
     assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
+
+
+@in_virtual_time
+async def test_every_internal_method_checks_its_key() -> None:
+    clerk = cast(Any, SimpleNamespace(_internals=None))
+    internals = AuthorizedClerk(clerk, KeyPermissions("web", (b"web/",), (b"web/",)))._internals
+    calls: dict[str, tuple[object, ...]] = {
+        "read_row": (b"other",),
+        "get_ttl": (b"other",),
+        "write_with_handoff": (b"other", b"value"),
+        "count_deletable": (KeyRange(b"other"), None),
+    }
+
+    assert methods(AuthorizedInternals) == set(calls)
+    for name, arguments in calls.items():
+        with pytest.raises(NotAllowed):
+            await getattr(internals, name)(*arguments)
 
 
 def test_revoked_permission_ends_open_watch() -> None:
