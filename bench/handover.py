@@ -157,7 +157,7 @@ class Watch:
         for endpoint in self._endpoints:
             try:
                 body = await self._transport.call(
-                    Address(endpoint), admin.STATUS, admin.encode(admin.Nothing()), timeout=2.0
+                    Address(endpoint), admin.STATUS, admin.encode(admin.Empty()), timeout=2.0
                 )
             except RpcError:
                 continue

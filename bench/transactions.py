@@ -32,7 +32,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.errors import CheckFailed
 from shardkv.routing import SlotRouting
-from shardkv.transactions import Add, AtLeast, Done, Version
+from shardkv.transactions import Add, AtLeast, TxnResult, Version
 from shardkv.types import Put
 
 ACCOUNTS: Final = 10
@@ -95,7 +95,7 @@ async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
     async def put(rng: Random) -> None:
         await kv.put(rng.choice(one), draw())
 
-    async def both(first: bytes, second: bytes) -> Done:
+    async def both(first: bytes, second: bytes) -> TxnResult:
         return await kv.txn(
             [Version(first), Version(second)], [Put(first, draw()), Put(second, draw())]
         )

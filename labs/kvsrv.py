@@ -23,7 +23,7 @@ import msgpack
 from labrpc.sim.labnet import Handler, LabEnd, LabServer
 from labs.kv import NO_KEY, Err, Read
 from raft.disk.overlay import Overlay
-from raft.host.sessions import Recorded, SessionTable, Verdict, digest
+from raft.host.sessions import RecordedResult, SequenceCheck, SessionTable, digest
 from shardkv.statemachine.rows import decode_row, encode_row, row_version
 
 GET, PUT, APPEND, OPEN = "KVServer.Get", "KVServer.Put", "KVServer.Append", "KVServer.Open"
@@ -101,7 +101,7 @@ class KVServer:
         # The clerk has no other call in flight, so `seq` is also its lowest unacknowledged number.
         outcome = sessions.check(rows, session, seq, seq, command)
         before_key = BEFORE + session.to_bytes(8, "big")
-        if outcome is Verdict.FRESH:
+        if outcome is SequenceCheck.FRESH:
             before = rows.get(DATA + key) or b"" if append else b""
             rows.put(DATA + key, before + value)
             rows.delete(before_key)
@@ -110,8 +110,8 @@ class KVServer:
             sessions.record(rows, session, seq, seq, command, b"")
             self._rows.commit(rows)
             return before
-        assert isinstance(outcome, Recorded) or outcome is Verdict.STALE, outcome
-        return rows.get(before_key) or b"" if isinstance(outcome, Recorded) else b""
+        assert isinstance(outcome, RecordedResult) or outcome is SequenceCheck.STALE, outcome
+        return rows.get(before_key) or b"" if isinstance(outcome, RecordedResult) else b""
 
 
 class Clerk:

@@ -250,7 +250,9 @@ class ShardGrp(Measured):
             # data to transfer.
             absent = record.phase is Phase.ABSENT
             return Reply(Status.GONE if absent else Status.OK, number)
-        return Reply(Status.OLD if refusal.code is Code.OLD else Status.ELSEWHERE, record.number)
+        return Reply(
+            Status.OLD if refusal.code is Code.STALE_CONFIG else Status.ELSEWHERE, record.number
+        )
 
     async def _install(self, request: Request, number: ConfigNumber) -> Reply:
         shard, copy_id, end = request.shard, CopyId(0), 0
@@ -284,7 +286,7 @@ def _begin(group: GroupServer, config: ShardConfig) -> None:
 
 
 def _said(answer: Answer, number: ConfigNumber) -> Reply:
-    status = {Code.OK: Status.OK, Code.OLD: Status.OLD}.get(answer.code, Status.ELSEWHERE)
+    status = {Code.OK: Status.OK, Code.STALE_CONFIG: Status.OLD}.get(answer.code, Status.ELSEWHERE)
     return Reply(status, number)
 
 

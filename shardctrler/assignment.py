@@ -1,8 +1,8 @@
 """Publish any assignment of shards as one configuration.
 
-`Adopt` accepts any configuration with the next number, so every release of the controller applies
-these commands. Send them with `expect`. Each keeps the directory version that was read, so that a
-concurrent change of the directory takes precedence.
+`RestoreConfig` accepts any configuration with the next number, so every release of the controller
+applies these commands. Send them with `expect`. Each keeps the directory version that was read, so
+that a concurrent change of the directory takes precedence.
 """
 
 from collections import Counter
@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raft.types import GroupId
-from shardctrler.commands import Adopt, Join
+from shardctrler.commands import Join, RestoreConfig
 from shardctrler.growth import DISCARDED, with_filling
 from shardctrler.machine import dry_run
 from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, next_config
@@ -18,7 +18,7 @@ from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, next_config
 
 def move_shards_command(
     view: View, moves: Mapping[int, int], filled: Collection[int] = ()
-) -> Adopt:
+) -> RestoreConfig:
     """Return the command that gives each shard in `moves` to a group of the configuration.
 
     Args:
@@ -32,10 +32,10 @@ def move_shards_command(
     owners = [GroupId(moves.get(shard, gid)) for shard, gid in enumerate(config.shards)]
     groups = {gid: known[gid] for gid in config.groups}
     directory = with_filling(directory, filled, filling=False)
-    return Adopt(View(next_config(config, owners, groups, known), directory))
+    return RestoreConfig(View(next_config(config, owners, groups, known), directory))
 
 
-def discard_groups_command(view: View, gids: Collection[int]) -> Adopt:
+def discard_groups_command(view: View, gids: Collection[int]) -> RestoreConfig:
     """Return the command that retires the IDs of groups that have never joined.
 
     It creates a configuration in which no shard moves, so that it conflicts with a concurrent join.
@@ -43,12 +43,12 @@ def discard_groups_command(view: View, gids: Collection[int]) -> Adopt:
     config, directory = move_shards_command(view, {}).view
     assert directory.groups.keys().isdisjoint(gids), "a group that has joined may hold data"
     groups = {**directory.groups, **{GroupId(gid): DISCARDED for gid in gids}}
-    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
 
 
 def join_with_shards_command(
     view: View, join: Join, moves: Mapping[int, int], filling: Collection[int]
-) -> Join | Adopt:
+) -> Join | RestoreConfig:
     """Return a command that joins groups and moves exactly the shards in `moves` to them.
 
     The plain `Join` is returned if it would be rejected.
@@ -62,10 +62,10 @@ def join_with_shards_command(
     owners = tuple([GroupId(moves.get(at, gid)) for at, gid in enumerate(view.config.shards)])
     directory = Directory(view.directory.version, after.directory.groups, view.directory.nodes)
     directory = with_filling(directory, filling, filling=True)
-    return Adopt(View(replace(after.config, shards=owners), directory))
+    return RestoreConfig(View(replace(after.config, shards=owners), directory))
 
 
-def join_command(view: View, join: Join) -> Join | Adopt:
+def join_command(view: View, join: Join) -> Join | RestoreConfig:
     """Return a command that joins groups and gives shards only to them.
 
     A plain `Join` also evens out the shard counts of the other groups, which would undo moves that

@@ -20,7 +20,6 @@ from shardctrler.addresses import record_addresses
 from shardctrler.codec import BadConfig, decode_access, decode_view
 from shardctrler.commands import (
     NO_UUID,
-    Adopt,
     Change,
     CloseSession,
     Code,
@@ -33,6 +32,7 @@ from shardctrler.commands import (
     OpenSession,
     RegisterNode,
     Request,
+    RestoreConfig,
     SetAccess,
     UpdateMembers,
     decode_result,
@@ -42,8 +42,8 @@ from shardctrler.errors import (
     ChangeRefused,
     ConfigChanged,
     NoSuchConfig,
-    NotAllowed,
     OutcomeUnknown,
+    PermissionDenied,
     Rejected,
     SessionRefused,
     ShardCtrlerError,
@@ -327,7 +327,7 @@ class ControllerClient:
             migrated: Also record that the migration is complete; see `node_states.py`.
         """
 
-        def make_change(view: View) -> Adopt | None:
+        def make_change(view: View) -> RestoreConfig | None:
             return set_states_command(view, decide(view.directory), migrated=migrated)
 
         return (await self.update_metadata(make_change, timeout)).directory
@@ -345,7 +345,7 @@ class ControllerClient:
                 once.
         """
 
-        def make_change(view: View) -> Adopt | None:
+        def make_change(view: View) -> RestoreConfig | None:
             before = replication_factors_in(view.directory)
             after = decide(before)
             return None if after == before else set_replication_factors_command(view, after)
@@ -357,7 +357,7 @@ class ControllerClient:
         await self.update_metadata(lambda view: set_auto_grow_command(view, enabled), timeout)
 
     async def update_metadata(
-        self, make_change: Callable[[View], Adopt | None], timeout: float | None
+        self, make_change: Callable[[View], RestoreConfig | None], timeout: float | None
     ) -> View:
         """Read the view and apply `make_change` until it returns None, retrying after conflicts."""
         deadline = self._deadline(timeout)
@@ -486,7 +486,7 @@ class ControllerClient:
                 raise Rejected(reason)
             if attempts.failures >= len(self._endpoints):
                 if attempts.denied and not attempts.maybe_applied:
-                    raise NotAllowed(attempts.denied)
+                    raise PermissionDenied(attempts.denied)
                 await asyncio.sleep(min(attempts.backoff(self._rng), max(left, 0)))
 
     async def _attempt(

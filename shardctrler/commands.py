@@ -108,7 +108,7 @@ class Abandon(NamedTuple):
     """Shards now owned by other groups that had not yet migrated from the lost group."""
 
 
-class Adopt(NamedTuple):
+class RestoreConfig(NamedTuple):
     """Restore a configuration that the controller lost but that nodes still know.
 
     `shardkv ctl recover` uses this after the controller's own group was recovered from a survivor
@@ -158,7 +158,7 @@ Change = (
     | ForgetNode
     | Recover
     | Abandon
-    | Adopt
+    | RestoreConfig
     | SetAccess
 )
 
@@ -346,7 +346,7 @@ def _change_fields(change: Change) -> list[Any]:
         case Abandon(gid, expected, kept, lost):
             pairs = [list(pair) for pair in kept]
             return [_Kind.ABANDON, [gid, expected, pairs, list(lost)]]
-        case Adopt(view):
+        case RestoreConfig(view):
             return [_Kind.ADOPT, [encode_view(view)]]
         case ForgetNode(node):
             return [_Kind.FORGET_NODE, [node]]
@@ -399,7 +399,7 @@ def _parse_change(kind_and_body: list[Any]) -> Change:
             (view,) = parse_list(body, 1)
             if type(view) is not bytes:
                 raise BadConfig("the view must be bytes")
-            return Adopt(decode_view(view))
+            return RestoreConfig(decode_view(view))
         case _Kind.FORGET_NODE:
             return ForgetNode(parse_node_id(parse_list(body, 1)[0]))
         case _Kind.SET_ACCESS:

@@ -6,7 +6,7 @@ ShardCtrlerError
 ├── ChangeRefused       the change is invalid; nothing changed, and a retry will not help
 │   ├── ConfigChanged   the configuration is not the expected one; reread it before retrying
 │   └── AccessChanged   the same for the user table
-├── NotAllowed          the caller lacks permission
+├── PermissionDenied    the caller lacks permission
 ├── NoSuchConfig        the configuration does not exist yet
 ├── SessionRefused      the session is expired or rejects this sequence number
 ├── Unavailable         no replica accepted the request in time; it was definitely not applied
@@ -32,7 +32,7 @@ class ChangeRefused(ShardCtrlerError):
         self.code, self.details = code, details
 
 
-class NotAllowed(ShardCtrlerError):
+class PermissionDenied(ShardCtrlerError):
     """The caller lacks permission for the request. Nothing changed."""
 
 
@@ -135,3 +135,6 @@ def error_of(result: CommandResult) -> ShardCtrlerError | None:
     if code >= Code.SESSION_EXPIRED:
         return SessionRefused(code, details)
     return ChangeRefused(code, details)
+
+
+NotAllowed = PermissionDenied  # the older name

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raft.types import GroupId
-from shardctrler.commands import Adopt
+from shardctrler.commands import RestoreConfig
 from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
@@ -35,7 +35,7 @@ def auto_grow_enabled(directory: Directory) -> bool:
     return record is not None and record.version == _AUTOMATIC
 
 
-def set_auto_grow_command(view: View, enabled: bool) -> Adopt | None:
+def set_auto_grow_command(view: View, enabled: bool) -> RestoreConfig | None:
     """Return the command that stores the setting, or None if it already has this value."""
     number = _AUTOMATIC if enabled else _MANUAL
     config, directory = view
@@ -43,7 +43,7 @@ def set_auto_grow_command(view: View, enabled: bool) -> Adopt | None:
     if record is not None and record.version == number:
         return None
     groups = {**directory.groups, _GROWTH: GroupRecord(RETIRED, number, ())}
-    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
 
 
 def is_filling(directory: Directory, gid: int) -> bool:

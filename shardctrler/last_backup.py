@@ -8,7 +8,7 @@ preserved by controller replicas of every version. A restore drops it.
 from typing import Final
 
 from raft.types import GroupId
-from shardctrler.commands import Adopt
+from shardctrler.commands import RestoreConfig
 from shardctrler.replication_factor import RECOVERY_MARKER_GID
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
@@ -31,7 +31,9 @@ def _recorded(directory: Directory, gid: GroupId) -> int:
     return 0 if record is None else record.version
 
 
-def record_backup_command(view: View, seconds: int, *, is_point: bool = False) -> Adopt | None:
+def record_backup_command(
+    view: View, seconds: int, *, is_point: bool = False
+) -> RestoreConfig | None:
     """Return the command that records the time, or None if it is already recorded.
 
     An earlier time replaces a later one. Otherwise a single reading of a wrong clock could hide
@@ -41,10 +43,12 @@ def record_backup_command(view: View, seconds: int, *, is_point: bool = False) -
     gids = (_LAST_BACKUP, _LAST_POINT) if is_point else (_LAST_BACKUP,)
     if all(_recorded(directory, gid) == seconds for gid in gids):
         return None
-    groups = dict.fromkeys(gids, GroupRecord(RETIRED, seconds, ()))  # `Adopt` keeps all others.
-    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+    groups = dict.fromkeys(
+        gids, GroupRecord(RETIRED, seconds, ())
+    )  # `RestoreConfig` keeps all others.
+    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
 
 
-def is_backup_record_command(command: Adopt) -> bool:
+def is_backup_record_command(command: RestoreConfig) -> bool:
     """Return whether a command was built by `record_backup_command`."""
     return list(command.view.directory.groups) in ([_LAST_BACKUP], [_LAST_BACKUP, _LAST_POINT])

@@ -28,7 +28,7 @@ from struct import Struct
 from typing import Final
 
 from raft.errors import StopReplica
-from raft.host.sessions import Recorded, SessionTable, Verdict
+from raft.host.sessions import RecordedResult, SequenceCheck, SessionTable
 from raft.ports import Reader, Rows, Write
 from raft.types import GroupId, Index, NodeId
 from shardctrler.codec import (
@@ -45,7 +45,6 @@ from shardctrler.codec import (
 from shardctrler.commands import (
     NO_UUID,
     Abandon,
-    Adopt,
     Change,
     CloseSession,
     Code,
@@ -60,6 +59,7 @@ from shardctrler.commands import (
     Recover,
     RegisterNode,
     Request,
+    RestoreConfig,
     SetAccess,
     UpdateMembers,
     decode_command,
@@ -101,10 +101,10 @@ _SESSIONS: Final = b"s"
 _NUMBER: Final = Struct(">Q")
 
 _SESSION_CODES: Final = {
-    Verdict.STALE: Code.SEQUENCE_STALE,
-    Verdict.EXPIRED: Code.SESSION_EXPIRED,
-    Verdict.REUSED: Code.SEQUENCE_REUSED,
-    Verdict.OVER_WINDOW: Code.SEQUENCE_OVER_WINDOW,
+    SequenceCheck.STALE: Code.SEQUENCE_STALE,
+    SequenceCheck.EXPIRED: Code.SESSION_EXPIRED,
+    SequenceCheck.REUSED: Code.SEQUENCE_REUSED,
+    SequenceCheck.OVER_WINDOW: Code.SEQUENCE_OVER_WINDOW,
 }
 
 
@@ -228,11 +228,11 @@ class ControllerMachine:
     def _apply_once(self, request: Request, rows: Rows) -> CommandResult:
         session, seq, floor, digest = request.session, request.seq, request.floor, request.digest
         outcome = self.sessions.check(rows, session, seq, floor, digest)
-        if isinstance(outcome, Recorded):
+        if isinstance(outcome, RecordedResult):
             self.sessions.acknowledge(rows, session, floor)
             return decode_result(outcome.result)
-        if outcome is not Verdict.FRESH:
-            details = (self.sessions.window,) if outcome is Verdict.OVER_WINDOW else ()
+        if outcome is not SequenceCheck.FRESH:
+            details = (self.sessions.window,) if outcome is SequenceCheck.OVER_WINDOW else ()
             return CommandResult(_SESSION_CODES[outcome], details)
         result = self._apply_change(request, rows)
         self.sessions.record(rows, session, seq, floor, digest, encode_result(result))
@@ -252,7 +252,7 @@ class ControllerMachine:
         self._store_view(decided, rows)
         if isinstance(request.change, SetAccess):
             return CommandResult(Code.OK, (decided.directory.version,))
-        if isinstance(request.change, Adopt):
+        if isinstance(request.change, RestoreConfig):
             self.sessions.skip(rows, SESSIONS_SKIPPED)
         return CommandResult(Code.OK, (decided.config.number,))
 
@@ -272,7 +272,7 @@ class ControllerMachine:
                 return self._recover(change)
             case Abandon():
                 return self._abandon(change)
-            case Adopt(view):
+            case RestoreConfig(view):
                 return self._adopt(view)
             case RegisterNode(node, addresses):
                 directory = self.view.directory

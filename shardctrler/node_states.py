@@ -15,10 +15,10 @@ gid                                   version
 A record cannot name its node as a member, because older versions would then refuse to forget the
 node. A node without a record is active. Records are reset, never deleted.
 
-**Concurrency.** `Adopt` replaces a record only if the directory still has the version that the
-writer read, which makes it a compare-and-set. If the version differs, it only adds records that do
-not exist yet. `ControllerClient.set_node_states` therefore reads and decides again until nothing is
-left to change.
+**Concurrency.** `RestoreConfig` replaces a record only if the directory still has the version that
+the writer read, which makes it a compare-and-set. If the version differs, it only adds records that
+do not exist yet. `ControllerClient.set_node_states` therefore reads and decides again until nothing
+is left to change.
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ from hashlib import sha256
 from typing import Final
 
 from raft.types import GroupId
-from shardctrler.commands import Adopt
+from shardctrler.commands import RestoreConfig
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _MIGRATED: Final = GroupId(2**62)
@@ -89,7 +89,7 @@ def is_migrated(directory: Directory) -> bool:
 
 def set_states_command(
     view: View, states: Mapping[str, NodeState], *, migrated: bool = False
-) -> Adopt | None:
+) -> RestoreConfig | None:
     """Return the command that records these states, or None if there is nothing to change.
 
     The command also resets the records of nodes that are no longer registered, so that a forgotten
@@ -114,10 +114,10 @@ def set_states_command(
         records[_MIGRATED] = GroupRecord(RETIRED, 1, ())
     if not records:
         return None
-    return Adopt(View(config, Directory(directory.version, records, directory.nodes)))
+    return RestoreConfig(View(config, Directory(directory.version, records, directory.nodes)))
 
 
-def states_set_by(command: Adopt) -> dict[str, NodeState] | None:
+def states_set_by(command: RestoreConfig) -> dict[str, NodeState] | None:
     """Return the states that a command sets for registered nodes.
 
     Return None if the command was not built by `set_states_command`.

@@ -1,16 +1,17 @@
 """A directory record that marks a controller recovery as complete.
 
 Entries lost in a recovery may have assigned session numbers and directory versions. After each
-recovery, `Adopt` is therefore applied, which skips more of both than can have been assigned. If the
-recovery is interrupted before that, the next `ctl recover apply` must be able to detect it.
+recovery, `RestoreConfig` is therefore applied, which skips more of both than can have been
+assigned. If the recovery is interrupted before that, the next `ctl recover apply` must be able to
+detect it.
 
-The directory version alone is not enough, because `Adopt` also skips versions whenever it writes a
-replication factor (`replication_factor.py`). A completed recovery therefore stores a marker, in the
-same kind of record, with the number of recoveries so far (`recoveries`).
+The directory version alone is not enough, because `RestoreConfig` also skips versions whenever it
+writes a replication factor (`replication_factor.py`). A completed recovery therefore stores a
+marker, in the same kind of record, with the number of recoveries so far (`recoveries`).
 
 If there is neither a marker nor any other metadata record, the version is conclusive. If there are
-only other metadata records, the state is unknown and `Adopt` is applied again. That merely skips
-more numbers, which are plentiful.
+only other metadata records, the state is unknown and `RestoreConfig` is applied again. That merely
+skips more numbers, which are plentiful.
 """
 
 from typing import Final

@@ -6,9 +6,9 @@ while a rolling upgrade runs two versions. They are stored as directory records 
 them. These records use gids above any real group's (`GID_MAX`), and hold the factor in the
 `version` field.
 
-They are written with `Adopt`, the only command that stores directory records verbatim. Because it
-was designed for controller recovery, it also skips session numbers and directory versions. That is
-harmless, because neither can run out.
+They are written with `RestoreConfig`, the only command that stores directory records verbatim.
+Because it was designed for controller recovery, it also skips session numbers and directory
+versions. That is harmless, because neither can run out.
 
 Concurrent changes are never lost. If the directory has changed since the writer read it, it has a
 higher version when the command is applied. All of its records are then kept, and only new ones are
@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from raft.types import GroupId
-from shardctrler.commands import Adopt
+from shardctrler.commands import RestoreConfig
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _DEFAULT_GID: Final = GroupId(2**32)
@@ -60,7 +60,7 @@ def is_metadata_record(gid: GroupId) -> bool:
     return gid >= _DEFAULT_GID
 
 
-def set_replication_factors_command(view: View, factors: ReplicationFactors) -> Adopt:
+def set_replication_factors_command(view: View, factors: ReplicationFactors) -> RestoreConfig:
     """Return the command that replaces the view's replication factors with `factors`."""
     before = replication_factors_in(view.directory)
     numbers = {_DEFAULT_GID: factors.default} | {
@@ -70,4 +70,4 @@ def set_replication_factors_command(view: View, factors: ReplicationFactors) -> 
     records = {gid: GroupRecord(RETIRED, number, ()) for gid, number in numbers.items()}
     config, directory = view
     groups = {**directory.groups, **records}
-    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))
+    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))

@@ -37,17 +37,15 @@ if TYPE_CHECKING:
     from shardctrler.types import ShardId
     from shardkv import aio
     from shardkv.client.blocking import Transaction
+    from shardkv.client.blocking_watches import Watch
     from shardkv.client.discovery import ClusterMismatch
     from shardkv.client.engine.read_session import ReadSession
     from shardkv.client.listing import ListPage
-    from shardkv.client.recipes.blocking_files import Files
-    from shardkv.client.recipes.blocking_files import Reader as FileReader
-    from shardkv.client.recipes.blocking_files import Writer as FileWriter
-    from shardkv.client.recipes.cache import BlockingCache as Cache
+    from shardkv.client.recipes.blocking_cache import Cache
+    from shardkv.client.recipes.blocking_files import FileReader, Files, FileWriter
+    from shardkv.client.recipes.blocking_leases import Lease
+    from shardkv.client.recipes.blocking_locks import HeldLock, Lock
     from shardkv.client.recipes.files import FileInfo
-    from shardkv.client.recipes.leases import BlockingLease as Lease
-    from shardkv.client.recipes.locks import BlockingHeld as HeldLock
-    from shardkv.client.recipes.locks import BlockingLock as Lock
     from shardkv.client.usage_reports import (
         HotKey,
         HotReport,
@@ -60,7 +58,6 @@ if TYPE_CHECKING:
     from shardkv.client.views.blocking_view import TransactionView, View, ViewWatch
     from shardkv.client.views.codecs import Codec
     from shardkv.client.views.records import ViewChange, ViewPage
-    from shardkv.client.watches import Changes as Watch
     from shardkv.codec_errors import DecodeError, EncodeError
     from shardkv.consistency import Consistency
     from shardkv.coordination import Change, Holder
@@ -72,8 +69,10 @@ if TYPE_CHECKING:
         DataUnusable,
         DiskFull,
         Forked,
+        IdempotencyKeyReused,
         IncompatibleCluster,
         InvalidArgument,
+        InvalidCredentials,
         KeyEmpty,
         KeyTooLong,
         LockLost,
@@ -86,48 +85,60 @@ if TYPE_CHECKING:
         NotOneShard,
         OutcomeUnknown,
         Overloaded,
+        PermissionDenied,
         RequestNameReused,
         ShardKVError,
         StoreInUse,
         TokenExpired,
+        TooManyIdempotencyKeys,
         TooManyLogins,
         TooStale,
         TransactionCount,
         TransactionTooLong,
         TtlOutOfRange,
+        Unauthenticated,
         Unavailable,
         ValueTooLong,
         VersionMismatch,
         VersionOutOfRange,
     )
-    from shardkv.errors import NamesFull as TooManyIdempotencyKeys
-    from shardkv.errors import NotAllowed as PermissionDenied
-    from shardkv.errors import NotLoggedIn as Unauthenticated
-    from shardkv.errors import RequestNameReused as IdempotencyKeyReused
-    from shardkv.errors import WrongLogin as InvalidCredentials
     from shardkv.file_errors import (
         FileDamaged,
         FileError,
+        FileExists,
         FileNotWritten,
         FileReplaced,
         IsAFile,
         NoSuchFile,
         NotAFile,
     )
-    from shardkv.file_errors import FileIsThere as FileExists
     from shardkv.interchange.rows import ExportResult, ImportResult, MalformedFile
     from shardkv.protocol.commands import IdempotencyKey
-    from shardkv.protocol.lists import Listed
-    from shardkv.protocol.lists import Listed as ListEntry
+    from shardkv.protocol.lists import Listed, ListEntry
     from shardkv.settings.tls import TlsFiles
     from shardkv.settings.values import ConfigError
     from shardkv.sync import Store, connect, open
-    from shardkv.transactions import Add, AtLeast, Done, Value, Version
-    from shardkv.transactions import Checked as TxnCheck
-    from shardkv.transactions import Done as TxnResult
-    from shardkv.transactions import Written as TxnWrite
-    from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Living, Put, Row
-    from shardkv.types import Living as RowWithTtl
+    from shardkv.transactions import (
+        Add,
+        AtLeast,
+        Done,
+        TxnCheck,
+        TxnResult,
+        TxnWrite,
+        Value,
+        Version,
+    )
+    from shardkv.types import (
+        KEEP,
+        Append,
+        BatchOperation,
+        Delete,
+        Keep,
+        Living,
+        Put,
+        Row,
+        RowWithTtl,
+    )
     from shardkv.types import Version as KeyVersion
     from shardkv.util.pem import Pem
 
@@ -257,18 +268,18 @@ _EXPORTS = {
     "shardkv.client.discovery": "ClusterMismatch",
     "shardkv.client.engine.read_session": "ReadSession",
     "shardkv.client.listing": "ListPage",
-    "shardkv.client.recipes.blocking_files": "Files FileReader=Reader FileWriter=Writer",
-    "shardkv.client.recipes.cache": "Cache=BlockingCache",
+    "shardkv.client.recipes.blocking_files": "Files FileReader FileWriter",
+    "shardkv.client.recipes.blocking_cache": "Cache",
     "shardkv.client.recipes.files": "FileInfo",
-    "shardkv.client.recipes.leases": "Lease=BlockingLease",
-    "shardkv.client.recipes.locks": "HeldLock=BlockingHeld Lock=BlockingLock",
+    "shardkv.client.recipes.blocking_leases": "Lease",
+    "shardkv.client.recipes.blocking_locks": "HeldLock Lock",
     "shardkv.client.usage_reports": (
         "HotKey HotReport HotShard KeyUsage PrefixUsage ShardUsage UsageReport"
     ),
     "shardkv.client.views.blocking_view": "TransactionView View ViewWatch",
     "shardkv.client.views.codecs": "Codec",
     "shardkv.client.views.records": "ViewChange ViewPage",
-    "shardkv.client.watches": "Watch=Changes",
+    "shardkv.client.blocking_watches": "Watch",
     "shardkv.codec_errors": "DecodeError EncodeError",
     "shardkv.consistency": "Consistency",
     "shardkv.coordination": "Change Holder",
@@ -277,20 +288,19 @@ _EXPORTS = {
     "NotAllowed NotANumber NotEnoughReplicas NotLoggedIn NotOneShard OutcomeUnknown Overloaded "
     "RequestNameReused ShardKVError StoreInUse TooManyLogins TooStale TransactionCount "
     "TransactionTooLong TokenExpired TtlOutOfRange Unavailable ValueTooLong VersionMismatch "
-    "VersionOutOfRange IdempotencyKeyReused=RequestNameReused InvalidCredentials=WrongLogin "
-    "PermissionDenied=NotAllowed TooManyIdempotencyKeys=NamesFull Unauthenticated=NotLoggedIn",
-    "shardkv.file_errors": "FileDamaged FileError FileExists=FileIsThere FileNotWritten "
+    "VersionOutOfRange IdempotencyKeyReused InvalidCredentials "
+    "PermissionDenied TooManyIdempotencyKeys Unauthenticated",
+    "shardkv.file_errors": "FileDamaged FileError FileExists FileNotWritten "
     "FileReplaced IsAFile NoSuchFile NotAFile",
     "shardkv.interchange.rows": "ExportResult ImportResult MalformedFile",
     "shardkv.protocol.commands": "IdempotencyKey",
-    "shardkv.protocol.lists": "Listed ListEntry=Listed",
+    "shardkv.protocol.lists": "Listed ListEntry",
     "shardkv.settings.tls": "TlsFiles",
     "shardkv.settings.values": "ConfigError",
     "shardkv.sync": "Store connect open",
-    "shardkv.transactions": "Add AtLeast Done TxnCheck=Checked TxnResult=Done TxnWrite=Written "
-    "Value Version",
+    "shardkv.transactions": "Add AtLeast Done TxnCheck TxnResult TxnWrite Value Version",
     "shardkv.types": "KEEP Append BatchOperation Delete Keep KeyVersion=Version Living Put Row "
-    "RowWithTtl=Living",
+    "RowWithTtl",
     "shardkv.util.pem": "Pem",
 }
 """The names that each module provides, as `Name` or `PublicName=NameInTheModule`. This repeats the

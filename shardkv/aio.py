@@ -53,19 +53,19 @@ if TYPE_CHECKING:
     from shardkv.client.watches import Watch as Watch
     from shardkv.settings.tls import TlsFiles
 
-    FileOpening = files.Opening
-    HeldLock = locks.Held
+    FileOpening = files.FileOpening
+    HeldLock = locks.HeldLock
 
 Store = Clerk
 """The asyncio client, which `open` and `connect` return."""
 
 _LAZY: Final = {
     "Cache": ("shardkv.client.recipes.cache", "Cache"),
-    "FileOpening": ("shardkv.client.recipes.files", "Opening"),
+    "FileOpening": ("shardkv.client.recipes.files", "FileOpening"),
     "FileReader": ("shardkv.client.recipes.files", "FileReader"),
     "Files": ("shardkv.client.recipes.files", "Files"),
     "FileWriter": ("shardkv.client.recipes.files", "FileWriter"),
-    "HeldLock": ("shardkv.client.recipes.locks", "Held"),
+    "HeldLock": ("shardkv.client.recipes.locks", "HeldLock"),
     "Lease": ("shardkv.client.recipes.leases", "Lease"),
     "Lock": ("shardkv.client.recipes.locks", "Lock"),
     "TransactionView": ("shardkv.client.views.async_view", "TransactionView"),

@@ -46,7 +46,7 @@ ONE: Final = "one"
 ALL: Final = "all"
 
 
-class Reading(NamedTuple):
+class ReadConsistency(NamedTuple):
     """A consistency level and, for a stale read, its staleness bound."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
@@ -58,11 +58,11 @@ class Reading(NamedTuple):
         return self.consistency is Consistency.STALE
 
 
-LINEARIZABLE: Final = Reading()
+LINEARIZABLE: Final = ReadConsistency()
 _DEFAULT: Final = (Consistency.LINEARIZABLE, "linearizable")
 
 
-def reading(consistency: Consistency | str, max_age: float | None = None) -> Reading:
+def reading(consistency: Consistency | str, max_age: float | None = None) -> ReadConsistency:
     """Validate the `consistency` and `max_age` arguments of a read.
 
     Raises:
@@ -83,7 +83,7 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
             raise InvalidArgument(
                 "max_age applies only to stale reads; omit it or pass consistency='stale'"
             )
-        return Reading(chosen)
+        return ReadConsistency(chosen)
     seconds = STALE_SECONDS if max_age is None else max_age
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise InvalidArgument(f"max_age must be a number of seconds, not {max_age!r:.40}")
@@ -91,7 +91,7 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
         raise InvalidArgument(
             f"max_age must be 0 to {STALE_SECONDS_MAX:g} seconds, not {format_seconds(seconds)}"
         )
-    return Reading(chosen, int(seconds * 1000))
+    return ReadConsistency(chosen, int(seconds * 1000))
 
 
 def allows_hinted_write(consistency: object, *terms: object) -> bool:
@@ -116,3 +116,6 @@ def check_write_consistency(consistency: object) -> None:
         raise InvalidArgument(
             f"consistency for a write must be one of {names}, not {consistency!r:.40}"
         )
+
+
+Reading = ReadConsistency  # the older name

@@ -22,11 +22,11 @@ ShardKVError
 ├── LockLost               the lock is no longer held; nothing was written
 ├── LockTimeout            another client held the lock for the whole wait
 ├── NotANumber             the value to add to is not an integer; nothing was written
-├── RequestNameReused      the idempotency key belongs to a different request; not applied
+├── IdempotencyKeyReused   the idempotency key belongs to a different request; not applied
 ├── WrongGroup             another group serves the shard; refresh the configuration and retry
 ├── ShardNotReady          the shard is migrating to this group; retry here or at the source
 ├── Overloaded             a capacity limit was reached; retry after `retry_seconds`
-├── NamesFull              the shard is at its limit of idempotency keys; not applied, retry later
+├── TooManyIdempotencyKeys the shard is at its limit of idempotency keys; not applied, retry later
 ├── DiskFull               free space on the group's leader, or on most voters, is below the
 │                          watermark; nothing was written; free some space or add nodes
 ├── Unavailable            no node served the request in time; it was definitely not applied
@@ -41,9 +41,9 @@ ShardKVError
 │   ├── SequenceStale      the request was already acknowledged, so its result is gone
 │   ├── SequenceReused     the sequence number belongs to a different command
 │   └── WindowFull         the session has too many requests in flight; wait for responses
-├── NotAllowed             permission denied; neither this nor an earlier attempt was applied
-│   └── NotLoggedIn        the cluster requires authentication
-│       └── WrongLogin     the credentials are invalid
+├── PermissionDenied       neither this nor an earlier attempt was applied
+│   └── Unauthenticated    the cluster requires authentication
+│       └── InvalidCredentials  the credentials are invalid
 │           └── TokenExpired  the token is past its expiry time
 ├── StepRefused            a configuration or migration step is out of order (internal)
 ├── Closed                 the client or store was already closed; nothing was sent
@@ -354,7 +354,7 @@ class NotANumber(ShardKVError):
         )
 
 
-class RequestNameReused(ShardKVError):
+class IdempotencyKeyReused(ShardKVError):
     """The idempotency key was used for a different request in the last 24 hours.
 
     Nothing was written.
@@ -584,7 +584,7 @@ class SequenceReused(SessionError):
         )
 
 
-class NamesFull(ShardKVError):
+class TooManyIdempotencyKeys(ShardKVError):
     """The shard has reached its limit of idempotency keys, each of which is kept for 24 hours.
 
     The request was not applied. Retry later, or omit the idempotency key.
@@ -621,14 +621,14 @@ class StepRefused(ShardKVError):
         self.code, self.facts = code, facts
 
 
-class NotAllowed(ShardKVError):
+class PermissionDenied(ShardKVError):
     """The user does not have permission for the request, which had no effect.
 
     The message is derived only from the request, so it does not reveal whether a key exists.
     """
 
 
-class NotLoggedIn(NotAllowed):
+class Unauthenticated(PermissionDenied):
     """The cluster requires authentication, and no valid credentials were presented."""
 
     def __init__(
@@ -639,7 +639,7 @@ class NotLoggedIn(NotAllowed):
         super().__init__(text)
 
 
-class WrongLogin(NotLoggedIn):
+class InvalidCredentials(Unauthenticated):
     """The credentials are invalid. An unknown user and a wrong secret get the same message."""
 
     known_name = ""
@@ -650,12 +650,12 @@ class WrongLogin(NotLoggedIn):
         super().__init__("no user has this name and secret")
 
 
-class TokenExpired(WrongLogin):
+class TokenExpired(InvalidCredentials):
     """The token is past its expiry time. Only the holder of the correct token gets this error."""
 
     def __init__(self) -> None:
         # Wire format: clients compare this text to choose the exception (`access/rules.py`).
-        NotLoggedIn.__init__(self, "the token has expired; ask an operator for a new one")
+        Unauthenticated.__init__(self, "the token has expired; ask an operator for a new one")
 
 
 class Closed(ShardKVError):
@@ -701,27 +701,31 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
     """
     code, facts = answer
     if code in OF_AN_OPERATION and len(facts) > 1:
-        error = error_of(Answer(code, facts[:1]), shard=shard, group=group)
+        fact, operation, *_ = facts
+        error = error_of(Answer(code, (fact,)), shard=shard, group=group)
         assert error is not None
-        error.operation = facts[1]
+        error.operation = operation
         return error
     match code:
         case Code.OK:
             return None
         case Code.VERSION_MISMATCH:
-            return VersionMismatch(Version(facts[0]))
+            version, *_ = facts
+            return VersionMismatch(Version(version))
         case Code.VALUE_TOO_LONG:
-            return ValueTooLong(facts[0])
+            size, *_ = facts
+            return ValueTooLong(size)
         case Code.CHECK_FAILED:
-            return CheckFailed(facts[0], Version(facts[1]))
+            check, version, *_ = facts
+            return CheckFailed(check, Version(version))
         case Code.NOT_A_NUMBER:
             refused = NotANumber()
-            refused.operation = facts[0]
+            refused.operation, *_ = facts
             return refused
-        case Code.NAME_REUSED:
-            return RequestNameReused()
-        case Code.NAMES_FULL:
-            return NamesFull(facts[0])
+        case Code.IDEMPOTENCY_KEY_REUSED:
+            return IdempotencyKeyReused()
+        case Code.TOO_MANY_IDEMPOTENCY_KEYS:
+            return TooManyIdempotencyKeys(answer.limit)
         case Code.SESSION_EXPIRED:
             return SessionExpired()
         case Code.SEQUENCE_STALE:
@@ -729,10 +733,10 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.SEQUENCE_OVER_WINDOW:
             if answer == LOCKED:
                 return Unavailable(f"a transaction has locked the key in shard {shard}")
-            return WindowFull(facts[0])
-        case Code.TAKEN:
+            return WindowFull(answer.limit)
+        case Code.LOCK_CONFLICT:
             return Unavailable(f"another transaction has locked a key in shard {shard}")
-        case Code.SETTLED:
+        case Code.ABORTED:
             return Unavailable(
                 "the transaction was aborted before its commit reached the home shard"
             )
@@ -740,24 +744,38 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             return Unavailable(
                 "a later write by the same client superseded this one: nothing was done"
             )
-        case Code.GONE:
+        case Code.TRANSACTION_NOT_FOUND:
             return OutcomeUnknown(f"shard {shard} no longer has a record of the transaction")
         case Code.SEQUENCE_REUSED:
             return SequenceReused()
         case Code.SESSIONS_FULL:
             return Overloaded(
-                f"shard {shard} has reached its limit of {facts[0]} open sessions; idle "
+                f"shard {shard} has reached its limit of {answer.limit} open sessions; idle "
                 "sessions are closed after 2 minutes"
             )
         case Code.WRONG_GROUP:
-            return WrongGroup(shard, group, ConfigNumber(facts[0]))
+            return WrongGroup(shard, group, ConfigNumber(answer.config_number))
         case Code.NOT_READY:
-            return ShardNotReady(shard, group, ConfigNumber(facts[0]), GroupId(facts[1]))
-        case Code.ELSEWHERE:
-            return WrongGroup(ShardId(facts[0]), group, ConfigNumber(0))
-        case Code.TOO_EARLY:
+            number, source, *_ = facts
+            return ShardNotReady(shard, group, ConfigNumber(number), GroupId(source))
+        case Code.SHARD_NOT_LOCAL:
+            return WrongGroup(ShardId(answer.shard), group, ConfigNumber(0))
+        case Code.FEATURE_LEVEL_TOO_LOW:
             return Unavailable(f"group {group} does not accept transactions yet")
         case Code.BAD_COMMAND:
             return BadCommand(f"group {group} does not recognize the command")
-        case Code.OLD | Code.NOT_NEXT | Code.UNSETTLED | Code.OUT_OF_STEP:
+        case (
+            Code.STALE_CONFIG
+            | Code.CONFIG_OUT_OF_ORDER
+            | Code.MIGRATION_IN_PROGRESS
+            | Code.TRANSFER_MISMATCH
+        ):
             return StepRefused(code, facts)
+
+
+# Older names, which programs may still use.
+NamesFull = TooManyIdempotencyKeys
+NotAllowed = PermissionDenied
+NotLoggedIn = Unauthenticated
+RequestNameReused = IdempotencyKeyReused
+WrongLogin = InvalidCredentials

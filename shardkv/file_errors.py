@@ -42,7 +42,7 @@ class NoSuchFile(FileError, FileNotFoundError):
         self.key = key
 
 
-class FileIsThere(FileError, FileExistsError):
+class FileExists(FileError, FileExistsError):
     """The file was opened for exclusive creation, but the key exists. Also a `FileExistsError`."""
 
     def __init__(self, key: bytes) -> None:
@@ -67,3 +67,6 @@ class FileReplaced(FileError):
 
 class FileDamaged(FileError):
     """A chunk of the file is missing or corrupt."""
+
+
+FileIsThere = FileExists  # the older name

@@ -37,7 +37,7 @@ from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.client.loop_thread import LoopThread
 from shardkv.client.recipes.files import FileInfo
 from shardkv.client_environment import TLS_KEYS, find_tls
-from shardkv.errors import Closed, InvalidArgument, KeyTooLong, NotAllowed, VersionMismatch
+from shardkv.errors import Closed, InvalidArgument, KeyTooLong, PermissionDenied, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
 from shardkv.settings.sources import environment
@@ -55,7 +55,7 @@ FSSPEC_OPTIONS: Final = frozenset(
 """The fsspec options that every file system accepts."""
 
 
-class ValueIsThere(NotAFile, FileNotFoundError):
+class NotAStoredFile(NotAFile, FileNotFoundError):
     """The path refers to a plain value, not a file."""
 
 
@@ -247,10 +247,12 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             except (NoSuchFile, NotAFile):  # The path may still be a directory.
                 if not self._has_files(kv, key):
                     raise
-            except NotAllowed as refusal:  # Permission for the prefix `web/` does not cover `web`.
+            except (
+                PermissionDenied
+            ) as refusal:  # Permission for the prefix `web/` does not cover `web`.
                 try:
                     has_files = self._has_files(kv, key)
-                except NotAllowed:
+                except PermissionDenied:
                     raise refusal from None
                 if not has_files:
                     raise NoSuchFile(key) from None
@@ -775,7 +777,7 @@ def _file_errors() -> Iterator[None]:
     try:
         yield
     except NotAFile as error:
-        raise ValueIsThere(error.key) from None
+        raise NotAStoredFile(error.key) from None
 
 
 def _file_entry(info: FileInfo) -> dict[str, Any]:
@@ -791,3 +793,6 @@ def _file_entry(info: FileInfo) -> dict[str, Any]:
 
 def _directory_entry(name: str) -> dict[str, Any]:
     return {"name": name, "size": 0, "type": "directory"}
+
+
+ValueIsThere = NotAStoredFile  # the older name

@@ -64,14 +64,20 @@ class Add(NamedTuple):
     ttl: float | timedelta | Keep | None = None
 
 
-Checked: TypeAlias = Version | Value | AtLeast
-Written: TypeAlias = BatchOperation | Add
+TxnCheck: TypeAlias = Version | Value | AtLeast
+TxnWrite: TypeAlias = BatchOperation | Add
 
 
-class Done(NamedTuple):
+class TxnResult(NamedTuple):
     """The result of a transaction, with one element per write in the order of the writes."""
 
     versions: tuple[int, ...]
     """The new version of each written key, or 0 for a `Delete`."""
     numbers: tuple[int | None, ...]
     """The resulting sum for each `Add`, or None for any other write."""
+
+
+# Older names, which programs may still use.
+Checked = TxnCheck
+Done = TxnResult
+Written = TxnWrite

@@ -63,11 +63,13 @@ class Code(IntEnum):
     # transaction, the first two also include the zero-based index of the operation.
     VERSION_MISMATCH = 1  # (current version): it differs from `if_version`
     VALUE_TOO_LONG = 2  # (resulting size in bytes): the append was not applied
-    NAME_REUSED = 3  # (): the idempotency key belongs to a different request
+    IDEMPOTENCY_KEY_REUSED = 3  # (): the idempotency key belongs to a different request
     CHECK_FAILED = 4  # (zero-based index of the check, version of its key)
     NOT_A_NUMBER = 5  # (operation index): the value is not an integer, or the sum overflows
-    TAKEN = 6  # (): another transaction has locked a key, or the shard has too many in progress
-    SETTLED = 7  # (): an outcome query arrived before the commit and aborted the transaction
+    LOCK_CONFLICT = (
+        6  # (): another transaction has locked a key, or the shard has too many in progress
+    )
+    ABORTED = 7  # (): an outcome query arrived before the commit and aborted the transaction
     SUPERSEDED = 8  # (): the client of this hinted write has since written the key again
     # Rejections by the session table, which are never recorded.
     SESSION_EXPIRED = 10  # (): the shard has permanently dropped the session
@@ -75,18 +77,24 @@ class Code(IntEnum):
     SEQUENCE_OVER_WINDOW = 12  # (window): the session has too many requests in flight; see `LOCKED`
     SEQUENCE_REUSED = 13  # (): the sequence number belongs to a different command
     SESSIONS_FULL = 14  # (limit): no session can be opened until some expire
-    NAMES_FULL = 15  # (limit): the shard is at its limit of idempotency keys; not applied
+    TOO_MANY_IDEMPOTENCY_KEYS = (
+        15  # (limit): the shard is at its limit of idempotency keys; not applied
+    )
     # Routing errors. Nothing changed, so the request may be retried here or at another group.
     WRONG_GROUP = 20  # (config number[, owner in that config]): the shard is not served here
     NOT_READY = 21  # (config number, source group): the shard is still migrating from the source
-    ELSEWHERE = 23  # (shard): another shard of the transaction is not served here
-    GONE = 24  # (): the home shard has no record of the transaction and can never commit it
-    TOO_EARLY = 25  # (group's feature level): some node may not support the command yet
+    SHARD_NOT_LOCAL = 23  # (shard): another shard of the transaction is not served here
+    TRANSACTION_NOT_FOUND = (
+        24  # (): the home shard has no record of the transaction and can never commit it
+    )
+    FEATURE_LEVEL_TOO_LOW = 25  # (group's feature level): some node may not support the command yet
     # Rejections of configuration and migration steps.
-    OLD = 30  # (config number): a later configuration has already decided about the shard
-    NOT_NEXT = 31  # (config number): configurations must be applied in sequence
-    UNSETTLED = 32  # (config number): incoming or outgoing migrations are still in progress
-    OUT_OF_STEP = 33  # (): the transfer, cursor or phase differs from the staged one
+    STALE_CONFIG = 30  # (config number): a later configuration has already decided about the shard
+    CONFIG_OUT_OF_ORDER = 31  # (config number): configurations must be applied in sequence
+    MIGRATION_IN_PROGRESS = (
+        32  # (config number): incoming or outgoing migrations are still in progress
+    )
+    TRANSFER_MISMATCH = 33  # (): the transfer, cursor or phase differs from the staged one
     BAD_COMMAND = 40  # (): the command is invalid, and the leader should have rejected it
 
 
@@ -95,6 +103,26 @@ class Answer(NamedTuple):
 
     code: Code
     facts: tuple[int, ...] = ()
+
+    @property
+    def session(self) -> SessionId:
+        """The session that `OpenSession` opened."""
+        return SessionId(self.facts[0])
+
+    @property
+    def config_number(self) -> int:
+        """The group's configuration, in a routing error or a rejected migration step."""
+        return self.facts[0]
+
+    @property
+    def limit(self) -> int:
+        """The limit on sessions, requests in flight or idempotency keys that was reached."""
+        return self.facts[0]
+
+    @property
+    def shard(self) -> int:
+        """The shard that `SHARD_NOT_LOCAL` names."""
+        return self.facts[0]
 
     def encode(self) -> bytes:
         """Encode as the msgpack array `[code, fact, ...]`. See `command_codec.decode_answer`."""
@@ -111,7 +139,7 @@ from a full window.
 """
 
 
-class Living(NamedTuple):
+class RowWithTtl(NamedTuple):
     """The value, version and remaining TTL of a key.
 
     Attributes:
@@ -182,3 +210,6 @@ class Delete(NamedTuple):
 
 
 BatchOperation: TypeAlias = Put | Append | Delete
+
+
+Living = RowWithTtl  # the older name

@@ -43,7 +43,7 @@ from simulator.outcome import Outcome
 from simulator.page import files
 from simulator.page.record import Recorder, recording
 from simulator.picture import EXPLANATIONS, findings
-from simulator.scenario import Played, ScenarioConfig, draw_faults, play, replay_command
+from simulator.scenario import RunFailed, ScenarioConfig, draw_faults, play, replay_command
 from simulator.topology import GROUPS_MAX, NODES_MAX, WEIGHTS
 
 ROOT: Final = Path(__file__).parents[1]
@@ -269,7 +269,7 @@ def simulate(arguments: argparse.Namespace) -> int:
     if arguments.corpus is None and arguments.seeds is None and not arguments.fresh:
         try:
             return _run_single(_choose_seed(arguments, config), config, arguments)
-        except OSError as error:  # from --trace and similar flags; a failed run raises `Played`
+        except OSError as error:  # from --trace and similar flags; a failed run raises `RunFailed`
             sys.stderr.write(f"labs simulate: {error}\n")
             return 2
     given = [
@@ -342,7 +342,7 @@ def current_commit() -> str:
 
 def _run_single(seed: int | str, config: ScenarioConfig, arguments: argparse.Namespace) -> int:
     began = time.process_time()
-    failed: Played | None = None
+    failed: RunFailed | None = None
     outcome: Outcome | None = None
     with (
         _open_output(arguments.trace) as trace,
@@ -353,7 +353,7 @@ def _run_single(seed: int | str, config: ScenarioConfig, arguments: argparse.Nam
         sink = None if trace is None else partial(_write_line, trace)
         try:
             outcome, history = play(seed, config, sink=sink)
-        except Played as error:
+        except RunFailed as error:
             failed, history = error, error.history
         if operations is not None:
             for operation in history.operations:
@@ -417,7 +417,7 @@ def _write_page(
     recorder: Recorder,
     seed: int | str,
     config: ScenarioConfig,
-    failed: Played | None,
+    failed: RunFailed | None,
     path: str | None,
 ) -> str:
     """Write the visualization of a run and return its path."""
@@ -435,7 +435,7 @@ def _replay_to_page(seed: int | str, config: ScenarioConfig) -> str:
     with recording() as recorder:
         try:
             play(seed, config)
-        except Played as failed:
+        except RunFailed as failed:
             return _write_page(recorder, seed, config, failed, None)
     return ""  # the failure shows only when two runs are compared (H2)
 
@@ -546,7 +546,7 @@ def _run_quietly(seed: int | str, config: ScenarioConfig) -> Result:
     began = time.process_time()
     try:
         outcome, _ = play(seed, config)
-    except Played as error:
+    except RunFailed as error:
         took = time.process_time() - began
         return Result(seed, config, None, error.text, error.invariant, tuple(error.last), took)
     took = time.process_time() - began
@@ -562,7 +562,7 @@ def _trace_hash(seed: int | str, config: ScenarioConfig) -> str:
     """Run a seed and return its trace hash, or its failure message."""
     try:
         return play(seed, config)[0].trace_hash
-    except Played as error:
+    except RunFailed as error:
         return error.text
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import DiskFailed
 from labrpc.sim.network import HEALTHY, Faults, SimNetwork
 from labrpc.transport import Address
@@ -59,7 +59,7 @@ class SimCluster:
 
     def __init__(
         self,
-        chance: Chance,
+        chance: RngStreams,
         *,
         nodes: int = 6,
         groups: int = 3,

@@ -305,7 +305,7 @@ class FaultPoints:
     def _withhold_chunk(self, original: Callable[..., Any]) -> object:
         async def pull(source: TransferSource, request: PullRequest) -> PullReply:
             if self.fires("no chunk yet"):
-                return PullReply(code=Code.OUT_OF_STEP)
+                return PullReply(code=Code.TRANSFER_MISMATCH)
             reply: PullReply = await original(source, request)
             return reply
 

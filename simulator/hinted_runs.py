@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
@@ -72,7 +72,7 @@ class HintedRun:
 
     def __init__(self, seed: int | str, config: HintedRunConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         rng = self._rng = self._chance.rng("away")
         # Moves have a separate stream, so that a seed without them runs the same either way.
         streams = {"changes": self._chance.rng("moves")}

@@ -13,8 +13,8 @@ separately.
   list gives the order, which only has to be compared with real time.
 
 A write with an unknown outcome may take effect at any time after its invocation, or never, so it
-stays pending until the end. The search has a step budget. Exhausting it raises `Undecided` and
-fails the run, because a checker that can give up silently guarantees nothing.
+stays pending until the end. The search has a step budget. Exhausting it raises `SearchExhausted`
+and fails the run, because a checker that can give up silently guarantees nothing.
 
 A violation is reported as a minimal window, which ends at the first response that cannot be
 linearized and omits irrelevant reads.
@@ -48,7 +48,7 @@ class NotLinearizable(AssertionError):
         self.operations = operations
 
 
-class Undecided(AssertionError):
+class SearchExhausted(AssertionError):
     """The search exhausted its step budget."""
 
 
@@ -61,7 +61,7 @@ ILLEGAL: Final = _Illegal()
 """Returned by a model if the response is impossible in the given state."""
 
 
-class Timed(Protocol):
+class TimedOperation(Protocol):
     """The attributes of an operation that the search uses."""
 
     @property
@@ -73,8 +73,8 @@ class Timed(Protocol):
         ...
 
 
-Op = TypeVar("Op", bound=Timed)
-Op_contra = TypeVar("Op_contra", bound=Timed, contravariant=True)
+Op = TypeVar("Op", bound=TimedOperation)
+Op_contra = TypeVar("Op_contra", bound=TimedOperation, contravariant=True)
 
 
 class Model(Protocol[Op_contra]):
@@ -118,7 +118,7 @@ def check_linearizable(
 
     Raises:
         NotLinearizable: No legal order exists. The message shows a minimal window.
-        Undecided: The step budget was exhausted.
+        SearchExhausted: The step budget was exhausted.
     """
     known = sorted(
         (one for one in operations if one.ended < inf or not model.is_read(one)),
@@ -143,7 +143,7 @@ def check_linearizable(
         states = ends
 
 
-def _windows(operations: Sequence[Timed]) -> list[list[int]]:
+def _windows(operations: Sequence[TimedOperation]) -> list[list[int]]:
     """Split operation indexes into windows wherever no completed operation is in flight."""
     windows: list[list[int]] = []
     busy_until = -inf
@@ -176,7 +176,7 @@ class _Search(Generic[Op]):
         self._unknown = frozenset(number for number in window if operations[number].ended == inf)
 
     def run(self, states: Sequence[_State]) -> tuple[_State, ...]:
-        """Return the possible end states. Raise `Undecided` if the budget runs out."""
+        """Return the possible end states. Raise `SearchExhausted` if the budget runs out."""
         operations, step, is_read = self._operations, self._model.step, self._model.is_read
         numbers = self._answered
         answered = [operations[number] for number in numbers]
@@ -192,7 +192,7 @@ class _Search(Generic[Op]):
         while stack:
             self.steps -= 1
             if self.steps < 0:
-                raise Undecided(f"the search exhausted its step budget near {answered[:1]}")
+                raise SearchExhausted(f"the search exhausted its step budget near {answered[:1]}")
             done, low, state, open_ = stack.pop()
             if done == complete:
                 ends[state, open_] = None
@@ -354,7 +354,7 @@ def _shrink_window(
         rest = range(len(earlier), len(cuts))
         try:
             return not _Search(cuts, cut_model, rest, SHRINK_STEPS_MAX).run(begin)
-        except Undecided:
+        except SearchExhausted:
             return False
 
     answers = sorted(operations[n].ended for n in window if operations[n].ended < inf)
@@ -413,7 +413,7 @@ def check_register(
 
     Raises:
         NotLinearizable: No legal order exists. The message shows the failing window.
-        Undecided: The step budget was exhausted.
+        SearchExhausted: The step budget was exhausted.
     """
     possible = [operation for operation in operations if operation.happened is not False]
     known = [

@@ -16,11 +16,11 @@ import asyncio
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop, run
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.locks import Held
+from shardkv.client.recipes.locks import HeldLock
 from shardkv.errors import LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from simulator.cluster import SimCluster
 from simulator.nemesis import Nemesis
@@ -57,7 +57,7 @@ class LockWorkload:
         self._rng = rng
         self._pairs: list[tuple[Clerk, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._held: dict[int, Held] = {}
+        self._held: dict[int, HeldLock] = {}
         self._last_token = 0  # the highest fencing token so far
         self._stopping = False
         self._first_client = 0  # index of the first of these clients among the cluster's clients
@@ -94,7 +94,7 @@ class LockWorkload:
                 self._held.pop(number, None)
                 await lock.end(is_failing=True)
 
-    async def _increment(self, number: int, held: Held, rng: Random) -> None:
+    async def _increment(self, number: int, held: HeldLock, rng: Random) -> None:
         clerk = self._pairs[number][0]
         counter = rng.choice(COUNTERS)
         value = int(await clerk.get(counter) or 0)
@@ -116,7 +116,7 @@ class LockWorkload:
         finally:
             clerk._internals.clock = clock
 
-    async def _pause_holder(self, clerk: Clerk, held: Held) -> None:
+    async def _pause_holder(self, clerk: Clerk, held: HeldLock) -> None:
         """Simulate a pause right after the client read its clock, so that it sees no time pass."""
         held._claim._renewing.cancel()
         for number in [number for number, each in self._held.items() if each is held]:
@@ -169,7 +169,7 @@ class LockWorkload:
 
 
 async def _play(seed: int | str, seconds: float) -> LockWorkload:
-    loop, chance = asyncio.get_running_loop(), Chance(f"turns/{seed}")
+    loop, chance = asyncio.get_running_loop(), RngStreams(f"turns/{seed}")
     rng = chance.rng("turns")
     cluster = SimCluster(chance, nodes=5, groups=2, nshards=8)
     assert isinstance(loop, VirtualLoop)

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any, Final, Protocol
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import DiskFailed, SimDrive
 from labrpc.sim.loop import VirtualLoop, process_context
 from labrpc.sim.network import SimNetwork, SimTransport
@@ -39,9 +39,9 @@ from shardkv.node.assembly import GroupServices
 from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import (
     STORAGE,
+    Empty,
     NodeStatus,
     NodeStorage,
-    Nothing,
     Utilization,
     rpc_handler,
 )
@@ -73,7 +73,7 @@ _HEALING_PROBES: Final = {
 class NodeEnvironment(Protocol):
     """The interface that a node needs from its cluster."""
 
-    chance: Chance
+    chance: RngStreams
     observer: Observer
     network: SimNetwork
     watchers: dict[GroupId, RaftInvariants]
@@ -355,9 +355,9 @@ class SimNode:
         assert self.host is not None and self.assembly is not None and self.transport is not None
         admin = AdminService(lambda: self._node_status(boot), boot, self.host, self.assembly, rng)
         admin.serve(self.transport)
-        self.transport.serve(STORAGE, rpc_handler(Nothing, self._storage))
+        self.transport.serve(STORAGE, rpc_handler(Empty, self._storage))
 
-    async def _storage(self, _: Nothing) -> NodeStorage:
+    async def _storage(self, _: Empty) -> NodeStorage:
         rows = self._data_disk.range(b"", b"\xff" * 9)
         return NodeStorage(0, 0, sum(len(key) + len(value) for key, value in rows), 0)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from simulator.cluster import SimCluster
 from simulator.history import History
-from simulator.linearizability import NotLinearizable, Undecided
+from simulator.linearizability import NotLinearizable, SearchExhausted
 from simulator.observer import InvariantBroken
 
 
@@ -70,5 +70,5 @@ def reported_as_c1() -> Iterator[None]:
     """Report a failure of the linearizability checkers as a violation of C1."""
     try:
         yield
-    except (NotLinearizable, Undecided) as error:
+    except (NotLinearizable, SearchExhausted) as error:
         raise InvariantBroken("C1", str(error)) from error

@@ -59,7 +59,7 @@ def check_pair(
 
     Raises:
         NotLinearizable: No legal order exists. The message shows the failing window.
-        Undecided: The step budget was exhausted.
+        SearchExhausted: The step budget was exhausted.
     """
     check_linearizable(_pair_operations((left, right), operations), Pair(), steps_max=steps_max)
 

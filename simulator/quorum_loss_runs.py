@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from labrpc.errors import RpcError
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
@@ -27,9 +27,9 @@ from shardkv.errors import ShardKVError
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import BadAdmin
 from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.abandoned_shards import Losses
+from shardkv.recovery.abandoned_shards import ShardLosses
 from shardkv.recovery.assessment import RecoveryRefused
-from shardkv.recovery.recover_group import Recoverer
+from shardkv.recovery.recover_group import RecoveryProcedure
 from shardkv.statemachine.phases import SERVING_PHASES
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
@@ -88,7 +88,7 @@ class _WatchedAbandoner(AbandonProcedure):
     recovery: RecoveryOracle
     cluster: SimCluster
 
-    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
+    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> ShardLosses:
         lost = await super().stable_losses(client, view, gid)
         self.recovery.announced = dict.fromkeys(lost.lost)
         for group in self.cluster.gids:
@@ -99,7 +99,12 @@ class _WatchedAbandoner(AbandonProcedure):
         return lost
 
     async def _check_losses(
-        self, client: ControllerClient, view: View, machine: StoreMachine, lost: Losses, gone: int
+        self,
+        client: ControllerClient,
+        view: View,
+        machine: StoreMachine,
+        lost: ShardLosses,
+        gone: int,
     ) -> None:
         """Check that no shard reported as lost is still intact in a live group.
 
@@ -123,7 +128,7 @@ class QuorumLossRun:
 
     def __init__(self, seed: int | str, config: QuorumLossConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self._rng = self._chance.rng("bereft")  # Renaming the stream would change every seed's run.
         self.faults = tuple(kind for kind in FAULTS if kind in config.faults)
         self._whole = config.whole
@@ -236,10 +241,10 @@ class QuorumLossRun:
 
     # Recovering or abandoning the group
 
-    def _recoverer(self, name: str) -> Recoverer:
+    def _recoverer(self, name: str) -> RecoveryProcedure:
         """Create an operator process for `ctl recover`."""
         transport = self._cluster.network.transport(Address(name))
-        return Recoverer(transport, self._addresses, self._chance.rng(name), self._trace)
+        return RecoveryProcedure(transport, self._addresses, self._chance.rng(name), self._trace)
 
     def _abandoner(self, name: str) -> AbandonProcedure:
         """Create an operator process for `ctl abandon`."""
@@ -288,7 +293,7 @@ class QuorumLossRun:
         await self._grow(deadline)
 
     async def _wait_for_stable_plan(
-        self, recoverer: Recoverer, admin: ControllerClient, before: GroupUuid
+        self, recoverer: RecoveryProcedure, admin: ControllerClient, before: GroupUuid
     ) -> None:
         """Read the plan until two consecutive readings agree and have no uncertain shards.
 

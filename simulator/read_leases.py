@@ -11,7 +11,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.core.leases import DRIFT_MAX, LEASE_SECONDS, LeaseOptions
 from simulator.cluster import SimCluster
@@ -23,7 +23,7 @@ ENABLED_RATE: Final = 0.85
 """Probability that a process starts with read leases enabled."""
 
 
-def draw_lease_options(chance: Chance, node: str, start: int) -> LeaseOptions:
+def draw_lease_options(chance: RngStreams, node: str, start: int) -> LeaseOptions:
     """Return the setting and the lease clock for one start of a node."""
     loop, rng = asyncio.get_running_loop(), chance.rng(f"leases/{node}/{start}")
     assert isinstance(loop, VirtualLoop)

@@ -23,7 +23,7 @@ from random import Random
 from shlex import quote
 from typing import Final, TypeAlias
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from simulator.bounds import ResourceBounds
@@ -113,14 +113,14 @@ class ScenarioConfig:
 
 def draw_faults(seed: int | str) -> tuple[str, ...]:
     """Return a seed's fault types: each with probability 1/2, and always at least one."""
-    rng = Chance(seed).rng("swarm")
+    rng = RngStreams(seed).rng("swarm")
     drawn = tuple(fault for fault in FAULTS if rng.random() < 0.5) or (rng.choice(FAULTS),)
     drawn += tuple(fault for fault in RARE_FAULTS if rng.random() < RARE_RATE)
     drawn += tuple(fault for fault in COSTLY_FAULTS if rng.random() < COSTLY_RATE)
     if set(RARE_FAULTS) & set(drawn):  # the lost data could include a key's TTL
         return drawn
     # a separate stream, so that known seeds draw as before
-    clocks = Chance(seed).rng("swarm of clocks")
+    clocks = RngStreams(seed).rng("swarm of clocks")
     return drawn + tuple(fault for fault in TIMED_FAULTS if clocks.random() < TIMED_RATE)
 
 
@@ -137,7 +137,7 @@ class Scenario:
         self.config = config
         self.history = History()
         self.observer = observer or Observer()
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self.faults = draw_faults(seed) if config.faults is None else config.faults
         self.faults += tuple(kind for kind in config.also if kind not in self.faults)
         self.knobs = config.knobs or Knobs.draw(self._chance.rng("knobs"))
@@ -403,7 +403,7 @@ def broken_invariant(error: BaseException) -> str:
 Run: TypeAlias = Scenario | QuorumLossRun | HintedRun
 
 
-class Played(AssertionError):
+class RunFailed(AssertionError):
     """A failed run, with the details needed to report it."""
 
     def __init__(self, error: BaseException, run: Run) -> None:
@@ -449,7 +449,7 @@ def play(
         sink: Receives the trace, line by line.
 
     Raises:
-        Played: The run failed. The exception's notes give the seed and the replay command.
+        RunFailed: The run failed. The exception's notes give the seed and the replay command.
     """
     runs: list[Run] = []
     loops: list[VirtualLoop] = []
@@ -479,9 +479,9 @@ def play(
             recorder.seconds = loops[0].true_time()
         if not runs:
             raise
-        played = Played(error, runs[0])
-        played.add_note(f"replay: {replay_command(seed, config or ScenarioConfig())}")
-        raise played from error
+        run_failed = RunFailed(error, runs[0])
+        run_failed.add_note(f"replay: {replay_command(seed, config or ScenarioConfig())}")
+        raise run_failed from error
     if recorder is not None:
         recorder.seconds = outcome.seconds
     outcome.events = loops[0].events

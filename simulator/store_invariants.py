@@ -49,9 +49,9 @@ from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
-    Abandoned,
+    AbandonTransfer,
     Addition,
-    At,
+    AdvanceShardAge,
     Batch,
     BatchWrite,
     Chunk,
@@ -60,9 +60,9 @@ from shardkv.protocol.commands import (
     Configure,
     DeleteRange,
     Drop,
-    Expire,
+    ExpireKeys,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Freeze,
     HintedWrite,
     IdempotencyKey,
@@ -70,14 +70,14 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
     OpenSession,
-    PassTime,
     Prepare,
-    Raise,
-    Renew,
-    Restart,
-    Settle,
+    RaiseFeatureLevel,
+    RecoverMigration,
+    ResolveOutcome,
+    RestartTransfer,
     ShardStep,
     Transaction,
+    WithShardTimes,
 )
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import SERVING_PHASES, Phase
@@ -268,7 +268,7 @@ class StoreInvariants:
                 )
             return answer
         decoded = machine._decode(command) if isinstance(command, bytes) else command
-        if isinstance(decoded, At):
+        if isinstance(decoded, WithShardTimes):
             decoded = machine._decode(decoded.command)
         hinted = decoded if isinstance(decoded, HintedWrite) else None
         if isinstance(decoded, HintedWrite):
@@ -288,7 +288,7 @@ class StoreInvariants:
             if type(decoded) is Batch:
                 self.waits.update(machine.gid, machine.config_number, machine.migrating)
             return answer
-        if isinstance(decoded, Commit | Prepare | Finish | Settle | Forget):
+        if isinstance(decoded, Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes):
             return self._apply_transaction(machine, group, (index, at), decoded, rows, execute)
         return self._apply_step(machine, group, (index, at), decoded, rows, execute)
 
@@ -366,19 +366,21 @@ class StoreInvariants:
         index, _ = place
         if isinstance(decoded, DeleteRange):
             return self._apply_delete_range(machine, group, place, decoded, rows, execute)
-        if isinstance(decoded, Expire):
+        if isinstance(decoded, ExpireKeys):
             return self._apply_expire(machine, group, place, decoded, rows, execute)
-        whole = isinstance(decoded, At | Configure | Abandoned | Raise)
+        whole = isinstance(
+            decoded, WithShardTimes | Configure | AbandonTransfer | RaiseFeatureLevel
+        )
         shards = machine.status.records if whole else ()
         record = (
             None
-            if isinstance(decoded, At | Configure | Abandoned | Raise)
+            if isinstance(decoded, WithShardTimes | Configure | AbandonTransfer | RaiseFeatureLevel)
             else machine.record(decoded.shard)
         )
         busy = bool(machine.migrating) if isinstance(decoded, Configure) else False
         before, was_named = machine.config_number, machine.is_named
         answer = execute()
-        if isinstance(decoded, Freeze | Install | Renew):
+        if isinstance(decoded, Freeze | Install | RecoverMigration):
             # The checker reads more than the state machine did. If a record is unreadable, the node
             # crashes here, and the next replica to apply the entry becomes the canonical one.
             self._hash_shard(machine, decoded.shard, rows)
@@ -392,9 +394,9 @@ class StoreInvariants:
             self._check_configure(machine, index, before, busy, shards, answer, rows)
             if machine.is_named and not was_named:
                 self._resume_recovered_group(machine, rows)
-        elif isinstance(decoded, Abandoned):
+        elif isinstance(decoded, AbandonTransfer):
             self._on_peer_abandoned(machine, shards, rows)
-        elif isinstance(decoded, PassTime):
+        elif isinstance(decoded, AdvanceShardAge):
             age = self._ages[decoded.shard] = self._ages[decoded.shard] + decoded.ms
             for name, given in list(self._token_ages.items()):
                 if name[0] == decoded.shard and age - given >= DAY_MS:
@@ -402,7 +404,9 @@ class StoreInvariants:
                     del self._token_ages[name]
         elif isinstance(decoded, OpenSession):
             self._check_open_session(machine, decoded, answer)
-        elif isinstance(decoded, Chunk | Install | Freeze | Restart | Renew | Drop):
+        elif isinstance(
+            decoded, Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
+        ):
             assert record is not None
             self._check_step(machine, decoded, record, answer, rows)
         if not isinstance(decoded, OpenSession | Chunk):
@@ -454,11 +458,11 @@ class StoreInvariants:
         machine: "WatchedMachine",
         group: TrackedGroup,
         place: tuple[Index, int],
-        command: Expire,
+        command: ExpireKeys,
         rows: Rows,
         execute: Callable[[], Answer],
     ) -> Answer:
-        """Apply an `Expire` command and record each expired key as a delete.
+        """Apply an `ExpireKeys` command and record each expired key as a delete.
 
         `ttl_checker.py` checks that the keys were due.
         """
@@ -741,13 +745,13 @@ class StoreInvariants:
         elif isinstance(step, Freeze):
             self._on_freeze(machine, shard, rows)
             self._check_outgoing(machine, shard, before.phase, rows)
-        elif isinstance(step, Renew):
+        elif isinstance(step, RecoverMigration):
             self.observer.probe("hand-over of a recovered group begun anew")
             if not step.arriving:
                 self._stop_serving(gid, shard)
                 frozen = self._hash_shard(machine, shard, rows)
                 self._frozen[shard, step.number, after.copy_id] = frozen
-        elif isinstance(step, Restart):
+        elif isinstance(step, RestartTransfer):
             self.on_step("restarts", gid)
             self.observer.trace(f"g{gid} restarts shard={shard} copy={after.copy_id}")
             self.observer.probe("copy restarted")

@@ -21,9 +21,9 @@ from shardctrler.types import ShardId
 from shardkv.protocol.commands import (
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Prepare,
-    Settle,
+    ResolveOutcome,
     Transaction,
     TransactionId,
 )
@@ -34,19 +34,20 @@ from simulator.observer import Observer
 from simulator.transaction_map import TransactionMap
 
 NOT_SERVED: Final = (
-    Code.WRONG_GROUP, Code.NOT_READY, Code.ELSEWHERE, Code.TOO_EARLY, Code.BAD_COMMAND
+    Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL, Code.FEATURE_LEVEL_TOO_LOW,
+    Code.BAD_COMMAND,
 )  # fmt: skip
 SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
-FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commit_checker.REJECTIONS)
-SETTLED: Final = Answer(Code.SETTLED)
+FINAL: Final = (Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, *commit_checker.REJECTIONS)
+ABORTED: Final = Answer(Code.ABORTED)
 
 Request = tuple[int, int, int]
 """A request ID: (shard, session, sequence number)."""
 
 
-class Canonical(Protocol):
+class CanonicalState(Protocol):
     """The interface to the canonical state so far."""
 
     def state_of(self, key: bytes) -> State:
@@ -79,7 +80,9 @@ class Canonical(Protocol):
 class TransactionChecker:
     """Checks each transaction command the first time that any replica applies it."""
 
-    def __init__(self, observer: Observer, canonical: Canonical, now: Callable[[], float]) -> None:
+    def __init__(
+        self, observer: Observer, canonical: CanonicalState, now: Callable[[], float]
+    ) -> None:
         self._observer, self._canonical = observer, canonical
         self.map = TransactionMap(observer.fail, canonical.state_of, now)
         self.on_step: Callable[[str], None] = _ignore_step
@@ -98,7 +101,7 @@ class TransactionChecker:
             case Finish():
                 held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
-            case Settle() | Forget():
+            case ResolveOutcome() | ForgetOutcomes():
                 return {}
 
     def check_applied(
@@ -128,20 +131,22 @@ class TransactionChecker:
                 if self.map.parts_of(id_, shard):
                     self.on_step("finish")
                 self.map.on_finish(id_, shard, done, after, is_last=not has_more)
-            case Forget(_, ids):
+            case ForgetOutcomes(_, ids):
                 if ids:
                     self.on_step("forget")
                 for id_ in ids:
                     self.map.on_forget(id_)
-            case Settle():
+            case ResolveOutcome():
                 self._check_settle(gid, index, command, answer)
             case Commit() | Prepare():
                 self._check_request(gid, index, command, answer, before, after, what)
 
-    def _check_settle(self, gid: GroupId, index: Index, command: Settle, answer: Answer) -> None:
+    def _check_settle(
+        self, gid: GroupId, index: Index, command: ResolveOutcome, answer: Answer
+    ) -> None:
         request = (command.shard, command.session, command.seq)
         if answer == Answer(Code.OK, (0,)) and self._canonical.first_answer(request) is None:
-            self._canonical.record_answer(request, SETTLED, gid, index)
+            self._canonical.record_answer(request, ABORTED, gid, index)
         self.map.on_settle(command.id, answer)
 
     def _check_request(
@@ -194,11 +199,11 @@ class TransactionChecker:
         writes = [write for part in command.parts for write in part.writes]
         other = self._lock_holder(command)
         if other is not None or not (command.participants and self.map.is_full(command.shard)):
-            if (other is not None) is not (answer.code is Code.TAKEN):
+            if (other is not None) is not (answer.code is Code.LOCK_CONFLICT):
                 self._observer.fail("X4", f"{what}, but the lock holder of its keys is {other}")
-        elif answer.code is Code.TAKEN:
+        elif answer.code is Code.LOCK_CONFLICT:
             self._observer.probe("home with all its outcomes open")
-        if answer.code is not Code.TAKEN:
+        if answer.code is not Code.LOCK_CONFLICT:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
                     self._observer.fail("X2", f"{what}: {key!r} does not match the map")

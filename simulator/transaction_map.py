@@ -134,7 +134,7 @@ class TransactionMap:
         """
         what = f"{id_} in shard {shard} (result {answer})"
         other = self.find_conflict(checks, writes, id_)
-        if answer.code is Code.TAKEN:
+        if answer.code is Code.LOCK_CONFLICT:
             if not writes and any(place[:2] == (id_, shard) for place in self.parts):
                 return  # A keepalive conflicts with its own transaction's part.
             if other is None and sum(at == shard for _, at, _ in self.parts) < PARTS_MAX:
@@ -234,7 +234,11 @@ class TransactionMap:
         what = f"a query for its outcome returned {answer}"
         if answer.code is Code.OK:
             self._record_decision(id_, answer.facts[0] == 1, what)
-        elif answer.code is Code.GONE and self.decision(id_) and self._unfinished_shards(id_):
+        elif (
+            answer.code is Code.TRANSACTION_NOT_FOUND
+            and self.decision(id_)
+            and self._unfinished_shards(id_)
+        ):
             self._fail("X3", f"{id_} committed, but {what}")
 
     def on_forget(self, id_: TransactionId) -> None:

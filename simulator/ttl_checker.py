@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import true_clock
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
@@ -33,14 +33,14 @@ from shardkv.errors import (
 )
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
-    At,
     Command,
     Commit,
-    Expire,
+    ExpireKeys,
     Finish,
     Prepare,
     RenewTtls,
     TransactionId,
+    WithShardTimes,
 )
 from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
 from shardkv.statemachine.rows import copy_prefix, end_of_copy
@@ -85,11 +85,13 @@ class TtlChecker:
         self.late: list[float] = []
         self.jumps: list[float] = []
         self._now = true_clock()
-        self._proposed_at: dict[At, float] = {}
+        self._proposed_at: dict[WithShardTimes, float] = {}
         self._expire_proposed_at: dict[tuple[GroupId, ShardId, int], float] = {}
         self._last_checked: dict[GroupId, tuple[Index, int]] = {}
         self._expected: dict[tuple[ShardId, bytes, int], ExpectedTtl] = {}
-        self._parts: dict[tuple[ShardId, TransactionId], tuple[At, list[tuple[bytes, int, int]]]]
+        self._parts: dict[
+            tuple[ShardId, TransactionId], tuple[WithShardTimes, list[tuple[bytes, int, int]]]
+        ]
         self._parts = {}  # the pending writes of prepared transactions: key, version and TTL
 
     @contextmanager
@@ -99,7 +101,7 @@ class TtlChecker:
 
         def record_timed(expirer: KeyExpirer, proposal: Any) -> Command:
             command = timed(expirer, proposal)
-            if isinstance(command, At):
+            if isinstance(command, WithShardTimes):
                 self._proposed_at.setdefault(command, self._now())
             return command
 
@@ -128,7 +130,9 @@ class TtlChecker:
         self._last_checked[gid] = place
         return True
 
-    def set_ttl(self, shard: ShardId, key: bytes, version: int, ttl_ms: int | None, at: At) -> None:
+    def set_ttl(
+        self, shard: ShardId, key: bytes, version: int, ttl_ms: int | None, at: WithShardTimes
+    ) -> None:
         """Record that a key was written or renewed with a TTL. None keeps its current TTL."""
         known = self._expected.get((shard, key, version))
         if ttl_ms is None and known is None:
@@ -146,7 +150,11 @@ class TtlChecker:
             self._expected[shard, key, version] = self._expected[shard, key, old]
 
     def on_prepare(
-        self, shard: ShardId, id_: TransactionId, at: At, lives: list[tuple[bytes, int, int]]
+        self,
+        shard: ShardId,
+        id_: TransactionId,
+        at: WithShardTimes,
+        lives: list[tuple[bytes, int, int]],
     ) -> None:
         """Record a prepared transaction's writes with a TTL, as (key, version, TTL in ms)."""
         self._parts.setdefault((shard, id_), (at, []))[1].extend(lives)
@@ -155,7 +163,7 @@ class TtlChecker:
         self,
         shard: ShardId,
         id_: TransactionId,
-        now: At | None,
+        now: WithShardTimes | None,
         pending: Container[bytes],
         *,
         done: bool,
@@ -182,7 +190,7 @@ class TtlChecker:
         """Return whether this version of the key has a TTL."""
         return (shard, key, version) in self._expected
 
-    def check_expiry(self, gid: GroupId, command: Expire, key: bytes, version: int) -> None:
+    def check_expiry(self, gid: GroupId, command: ExpireKeys, key: bytes, version: int) -> None:
         expected = self._expected.pop((command.shard, key, version), None)
         if expected is None:
             self.observer.fail("K1", f"{key!r} expired at version {version}, which has no TTL")
@@ -227,7 +235,7 @@ class TtlMachine(WatchedMachine):
     """A state machine that also reports TTL changes to a `TtlChecker`."""
 
     checker: TtlChecker
-    _timestamp: At | None = None
+    _timestamp: WithShardTimes | None = None
     _first = False
 
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
@@ -235,7 +243,7 @@ class TtlMachine(WatchedMachine):
         self._first, self._timestamp = self.checker.is_first(self.gid, place), None
         with suppress(InvalidArgument):  # the machine rejects such a command
             decoded = self._decode(command) if isinstance(command, bytes) else command
-            self._timestamp = decoded if isinstance(decoded, At) else None
+            self._timestamp = decoded if isinstance(decoded, WithShardTimes) else None
         return super().apply(index, command, rows)
 
     def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:
@@ -248,7 +256,7 @@ class TtlMachine(WatchedMachine):
                 return self._finish(held, command, rows)
             case RenewTtls():
                 return self._renew_ttls(held, command, rows)
-            case Expire():
+            case ExpireKeys():
                 return self._expire(held, command, rows)
             case _:
                 return super()._apply_to_shard(held, command, rows)
@@ -321,7 +329,7 @@ class TtlMachine(WatchedMachine):
             text = f"{key!r} was reported as renewed at version {named}, but has version {found}"
             self.checker.observer.fail("K1", text)
 
-    def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
+    def _expire(self, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
         before = versions_with_ttl(rows, held.prefix)
         answer = super()._apply_to_shard(held, command, rows)
         if self._first:
@@ -339,7 +347,7 @@ def _version(rows: Reader, held: HeldShard, key: bytes) -> int:
 class TtlCluster(SimCluster):
     """A cluster in which key expiry is checked."""
 
-    def __init__(self, chance: Chance, **more: Any) -> None:
+    def __init__(self, chance: RngStreams, **more: Any) -> None:
         super().__init__(chance, **more)
         self.checker = TtlChecker(self.observer)
         for node in self.nodes.values():
@@ -473,7 +481,7 @@ class TtlWorkload:
 class ScenarioTtlWorkload:
     """The TTL workload of an ordinary run. Its TTLs are short, to keep the final wait short."""
 
-    def __init__(self, cluster: TtlCluster, chance: Chance) -> None:
+    def __init__(self, cluster: TtlCluster, chance: RngStreams) -> None:
         self._cluster = cluster
         self._pairs = [cluster.client() for _ in range(2)]
         self._workload = TtlWorkload(

@@ -1,4 +1,4 @@
-"""Helpers that find the keys with a TTL, which an `Expire` may delete, in a shard's records."""
+"""Helpers that find the keys with a TTL, which an `ExpireKeys` may delete, in a shard's records."""
 
 from raft.ports import Reader
 

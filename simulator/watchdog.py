@@ -30,7 +30,7 @@ CHECK_SECONDS: Final = 0.25
 """The limit is counted in intervals of this length, so a suspended process uses up only one."""
 
 
-class Hung(SimulationError):
+class RunHung(SimulationError):
     """A run exceeded its limit in virtual or real time."""
 
 
@@ -41,7 +41,7 @@ class _Interrupt(KeyboardInterrupt):
 def run_with_watchdog(
     main: Coroutine[Any, Any, T], *, virtual_seconds: float, seed: Seed | None = None
 ) -> T:
-    """Run `main` like `labrpc.sim.loop.run`, but raise `Hung` instead of running forever."""
+    """Run `main` like `labrpc.sim.loop.run`, but raise `RunHung` instead of running forever."""
     loops: list[VirtualLoop] = []
     reports: list[str] = []
 
@@ -74,7 +74,7 @@ def run_with_watchdog(
         if not reports:
             raise
     if reports:
-        hung = Hung(f"the run hangs: {reports[0]}")
+        hung = RunHung(f"the run hangs: {reports[0]}")
         if seed is not None:
             hung.add_note(f"seed: {seed}")
         raise hung

@@ -28,7 +28,7 @@ from raft.host.replica import Replica
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import OutcomeUnknown, TooStale, Unavailable
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
 from shardkv.types import Row
 from simulator.checkers import RaftInvariants
@@ -225,7 +225,7 @@ class WeakerReads(Workload):
         consistency = rng.choice(("linearizable", "spread"))
         keys = [key for key in self.keys if key.startswith(prefix)]
         standing = {key: len(self._oracle.states(key)) - 1 for key in keys}
-        rows: list[Listed] = []
+        rows: list[ListEntry] = []
         found = self._clerks[client].list(
             prefix, values=True, consistency=consistency, timeout=self._config.timeout
         )
@@ -255,7 +255,7 @@ class WeakerReads(Workload):
                     "C9", f"{key!r} existed throughout a listing but is missing from it"
                 )
 
-    def _check_pairs(self, rows: Sequence[Listed], prefix: bytes, consistency: str) -> None:
+    def _check_pairs(self, rows: Sequence[ListEntry], prefix: bytes, consistency: str) -> None:
         """Check that a listing has equal values, or none, for both keys of a pair (C10).
 
         The keys of a same-shard pair are adjacent, so they come from one page, which is read at one

@@ -61,10 +61,10 @@ def test_every_ci_job_runs_in_at_least_one_shift(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
-    status, played = play(tmp_path)
+    status, parts = play(tmp_path)
 
     assert status == 0
-    assert played in [play(tmp_path, shift)[1] for shift in "12345"]
+    assert parts in [play(tmp_path, shift)[1] for shift in "12345"]
 
 
 @pytest.mark.slow
@@ -72,20 +72,20 @@ def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
 def test_ci_continues_after_a_failure_and_exits_1(tmp_path: Path, fails: str) -> None:
     whole = play(tmp_path, "all")[1]
 
-    status, played = play(tmp_path, "all", fails=fails)
+    status, parts = play(tmp_path, "all", fails=fails)
 
     assert status == 1
-    assert played.keys() == whole.keys()
-    assert [name for name, result in played.items() if result == "FAILED"] == [
+    assert parts.keys() == whole.keys()
+    assert [name for name, result in parts.items() if result == "FAILED"] == [
         fails.split()[0].removeprefix("ci-")
     ]
 
 
 def test_job_that_passes_on_retry_succeeds_and_is_reported(tmp_path: Path) -> None:
     """Tests of real processes can time out on a busy machine."""
-    status, played = play(tmp_path, "all", fails="test")
+    status, parts = play(tmp_path, "all", fails="test")
 
-    assert (status, played["test"]) == (0, "ok after a retry")
+    assert (status, parts["test"]) == (0, "ok after a retry")
 
 
 FAILS_ONCE = """

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raft.core.raft
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from simulator.cluster import SimCluster
 
@@ -57,7 +57,7 @@ async def wait_until_settled(cluster, number):
 
 
 async def start_cluster():
-    cluster = SimCluster(Chance("guided tour"), groups=2)
+    cluster = SimCluster(RngStreams("guided tour"), groups=2)
     await cluster.start()
     clerk, admin = cluster.client()
     number = await admin.join([cluster.joining(gid) for gid in cluster.gids])

@@ -106,6 +106,8 @@ def tables(found: Found) -> Section:
     if latencies := _latency_table(found):
         yield "### Latency at a fixed arrival rate\n"
         yield latencies
+    if not rows:
+        return
     yield "### Memory\n"
     ranges = []
     for store in stores:

@@ -89,7 +89,7 @@ class StoreCache(BaseCache):
             raise ValueError(f"Key {key!r} not found")
         return done.numbers[0]
 
-    def _if_there(self, name: str, write: Add | Delete) -> shardkv.Done | None:
+    def _if_there(self, name: str, write: Add | Delete) -> shardkv.TxnResult | None:
         """Apply a write if the key exists and return the result. Return None otherwise."""
         try:
             return self._kv.txn([Version(name)], [write])

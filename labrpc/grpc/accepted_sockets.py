@@ -49,7 +49,7 @@ def canonical_peer(peer: str) -> str:
     return Endpoint.of(host.strip("[]"), int(port)).peer
 
 
-class Accepted(NamedTuple):
+class AcceptedSocket(NamedTuple):
     """An open connection. `peer` is spelled as by `canonical_peer`."""
 
     descriptor: int
@@ -61,7 +61,7 @@ class AcceptedSockets:
 
     def __init__(self, endpoints: frozenset[Endpoint]) -> None:
         self._endpoints = endpoints
-        self._known: dict[tuple[int, int], Accepted] = {}  # by descriptor and inode
+        self._known: dict[tuple[int, int], AcceptedSocket] = {}  # by descriptor and inode
 
     @classmethod
     async def of_port(cls, host: str, port: int) -> "AcceptedSockets":
@@ -74,7 +74,7 @@ class AcceptedSockets:
             hosts += "127.0.0.1", "::1"
         return cls(frozenset(Endpoint.of(each, port) for each in hosts))
 
-    async def find(self, *, if_more_than: int) -> list[Accepted] | None:
+    async def find(self, *, if_more_than: int) -> list[AcceptedSocket] | None:
         """Return the connections, or None if the process has at most `if_more_than` descriptors.
 
         Raises:
@@ -83,7 +83,7 @@ class AcceptedSockets:
         descriptors = os.listdir(_DESCRIPTORS)  # noqa: PTH208 - only the names are needed
         if len(descriptors) <= if_more_than:
             return None
-        found: dict[tuple[int, int], Accepted] = {}
+        found: dict[tuple[int, int], AcceptedSocket] = {}
         for count, name in enumerate(descriptors, 1):
             with contextlib.suppress(OSError):  # closed meanwhile, or not connected
                 descriptor = int(name)
@@ -94,13 +94,13 @@ class AcceptedSockets:
                 elif stat.S_ISSOCK(status.st_mode):
                     with _borrowed(descriptor) as connection:
                         if peer := self._peer_of(connection):
-                            found[key] = Accepted(descriptor, peer)
+                            found[key] = AcceptedSocket(descriptor, peer)
             if not count % _DESCRIPTORS_PER_TURN:
                 await asyncio.sleep(0)
         self._known = found
         return list(found.values())
 
-    def close_if_quiet(self, accepted: Accepted, seconds: float) -> bool:
+    def close_if_quiet(self, accepted: AcceptedSocket, seconds: float) -> bool:
         """Close a connection unless data has moved within `seconds`, and return whether it did.
 
         gRPC's threads may close a descriptor at any time, and its number is then reused. So the

@@ -35,15 +35,15 @@ _UNMARKED_PROBES: Final = 3
 """Consecutive probes that must find a port in use and unmarked. The two checks are not atomic."""
 
 
-class Resolved(NamedTuple):
+class ResolvedAddress(NamedTuple):
     """One numeric address of a host, with a port."""
 
     family: socket.AddressFamily
     name: tuple[Any, ...]
 
-    def at(self, port: int) -> "Resolved":
+    def at(self, port: int) -> "ResolvedAddress":
         """Return the same host with another port."""
-        return Resolved(self.family, (self.name[0], port, *self.name[2:]))
+        return ResolvedAddress(self.family, (self.name[0], port, *self.name[2:]))
 
     def bind(self, kind: socket.SocketKind) -> socket.socket:
         """Return a new socket that is bound to this address, or raise `OSError`."""
@@ -60,16 +60,16 @@ class Resolved(NamedTuple):
         return bound
 
 
-async def resolve(host: str | None, port: int) -> list[Resolved]:
+async def resolve(host: str | None, port: int) -> list[ResolvedAddress]:
     """Return the addresses to bind for a host (None for this machine), or raise `OSError`."""
     found = await asyncio.get_running_loop().getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
-    return list(dict.fromkeys(Resolved(family, name) for family, *_, name in found))
+    return list(dict.fromkeys(ResolvedAddress(family, name) for family, *_, name in found))
 
 
 @contextlib.contextmanager
-def mark_borrowed(address: Resolved) -> Iterator[None]:
+def mark_borrowed(address: ResolvedAddress) -> Iterator[None]:
     """Mark a TCP port as borrowed for the duration of the block."""
     with contextlib.ExitStack() as stack:
         # If the UDP port is in use, it already looks marked. Other errors recur with the TCP port.
@@ -103,7 +103,7 @@ async def check_bindable(address: Address) -> None:
 
 def check_bindable_blocking(address: Address) -> None:
     """Like `check_bindable`, but for an IPv4 address and without an event loop."""
-    for seconds in _probe_until_free(address, [Resolved(socket.AF_INET, _split(address))]):
+    for seconds in _probe_until_free(address, [ResolvedAddress(socket.AF_INET, _split(address))]):
         time.sleep(seconds)
 
 
@@ -149,7 +149,7 @@ def _split(address: Address) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def _probe_until_free(address: Address, found: list[Resolved]) -> Iterator[float]:
+def _probe_until_free(address: Address, found: list[ResolvedAddress]) -> Iterator[float]:
     """Try to bind the port on every address of the host, and yield the pauses between attempts."""
     deadline, unmarked = time.monotonic() + BORROWED_SECONDS_MAX, 0
     while taken := _in_use(address, found, socket.SOCK_STREAM):
@@ -159,7 +159,9 @@ def _probe_until_free(address: Address, found: list[Resolved]) -> Iterator[float
         yield _PROBE_SECONDS
 
 
-def _in_use(address: Address, found: list[Resolved], kind: socket.SocketKind) -> list[Resolved]:
+def _in_use(
+    address: Address, found: list[ResolvedAddress], kind: socket.SocketKind
+) -> list[ResolvedAddress]:
     taken = []
     for each in found:
         try:

@@ -8,7 +8,7 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.blocking import BlockingConnection, ConnectionBroken, connect_socket
 from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.dialer import UPGRADE_SECONDS, DirectConnector, Stream, StreamOpener
-from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.direct import DirectConnectFailed
 from labrpc.limits import HANDSHAKE_SECONDS
 
 
@@ -23,10 +23,10 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
 
     Raises:
         StreamLost, google.protobuf.message.DecodeError: See `StreamOpener.open`.
-        NoDirectWay: Neither kind of connection could be established.
+        DirectConnectFailed: Neither kind of connection could be established.
     """
     if (connector := opener.direct) is None:
-        raise NoDirectWay("blocking connections are not used with this address")
+        raise DirectConnectFailed("blocking connections are not used with this address")
     hello = opener.hello(direct=True, additional=True)
     stream, offer = await opener.handshake(hello, wait_for_ready=False)
     connection = None
@@ -40,7 +40,7 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
         connection.peer = stream.peer
         return connection, stream
     if not offer.upgrade:  # it could not evict the stream in favor of another client
-        raise NoDirectWay("the peer is too old for a blocking connection over gRPC")
+        raise DirectConnectFailed("the peer is too old for a blocking connection over gRPC")
     return await _open_grpc(opener, connector), None
 
 
@@ -53,7 +53,7 @@ async def _open_direct(
             connection = BlockingConnection(opener.address, connected)
             timeout.reschedule(asyncio.get_running_loop().time() + HANDSHAKE_SECONDS)
             await connection.present_key(offer.direct_key, connector.context(), connector.host)
-    except NoDirectWay as error:
+    except DirectConnectFailed as error:
         opener.on_direct_failed(str(error))
         return None
     opener.on_direct_connected()
@@ -73,9 +73,9 @@ async def _open_grpc(opener: StreamOpener, connector: DirectConnector) -> Blocki
 
 @asynccontextmanager
 async def _attempt(seconds: float) -> AsyncIterator[asyncio.Timeout]:
-    """Limit the duration of a block, and raise `NoDirectWay` if its connection fails."""
+    """Limit the duration of a block, and raise `DirectConnectFailed` if its connection fails."""
     try:
         async with asyncio.timeout(seconds) as timeout:
             yield timeout
     except (OSError, ConnectionBroken) as error:
-        raise NoDirectWay(str(error) or type(error).__name__) from None
+        raise DirectConnectFailed(str(error) or type(error).__name__) from None

@@ -13,7 +13,7 @@ import ssl
 from typing import Final
 
 from labrpc.grpc.blocking import LENGTH, BlockingConnection, ConnectionBroken
-from labrpc.grpc.http2_frames import Broken
+from labrpc.grpc.http2_frames import Http2ProtocolError
 from labrpc.grpc.http2_tunnel import Http2Tunnel
 from labrpc.limits import MESSAGE_BYTES_MAX
 
@@ -74,7 +74,7 @@ class BlockingGrpcConnection(BlockingConnection):
     def _unwrap(self, data: bytes) -> bytes:
         try:
             payload = self._tunnel.unwrap(data)
-        except Broken as error:
+        except Http2ProtocolError as error:
             raise ConnectionBroken(str(error)) from None
         if self._tunnel.is_draining:
             self.is_retired = True

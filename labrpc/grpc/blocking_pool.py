@@ -26,7 +26,7 @@ from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.blocking_dialer import open_blocking
 from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.dialer import CLOSE_GRACE_SECONDS, Stream, StreamLost, StreamOpener
-from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.direct import DirectConnectFailed
 from labrpc.limits import KEEPALIVE_TIMEOUT_SECONDS
 
 CONNECTIONS_MAX: Final = 8
@@ -182,7 +182,7 @@ class BlockingPool:
     async def _dial(self, node: _NodePool) -> None:
         try:
             connection, stream = await open_blocking(node.opener)
-        except (StreamLost, NoDirectWay, DecodeError) as error:
+        except (StreamLost, DirectConnectFailed, DecodeError) as error:
             log.debug("no blocking connection to %s: %s", node.opener.address, error)
             node.paused_until = monotonic() + node.backoff
             node.backoff = min(2 * node.backoff, BACKOFF_SECONDS_MAX)

@@ -13,7 +13,7 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
-from labrpc.grpc.handshake import Violation
+from labrpc.grpc.handshake import ProtocolViolation
 from labrpc.grpc.large_fields import FRAMES, large_field
 from labrpc.limits import (
     BATCH_BYTES_MAX,
@@ -144,7 +144,7 @@ class PeerChannel:
                 self.connected = self._may_queue = True
                 await self._run_stream(stream)
                 is_replaced = True  # on purpose, so the channel stays connected
-            except (StreamLost, DecodeError, Violation) as lost:
+            except (StreamLost, DecodeError, ProtocolViolation) as lost:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
             except asyncio.CancelledError:
@@ -245,7 +245,7 @@ class PeerChannel:
 
 
 def _reject_message(_: bytes) -> None:
-    raise Violation("received a message on a one-way stream")
+    raise ProtocolViolation("received a message on a one-way stream")
 
 
 def encode_frames(frames: list[bytes]) -> tuple[bytes, bytes]:

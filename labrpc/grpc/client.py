@@ -21,7 +21,7 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
-from labrpc.grpc.handshake import Violation
+from labrpc.grpc.handshake import ProtocolViolation
 from labrpc.grpc.large_fields import REQUEST_BODY, REQUESTS, large_head
 from labrpc.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, METHOD_BYTES_MAX
 
@@ -163,7 +163,7 @@ class CallStream:
             await self._run_stream(await self._opener.open(wait_for_ready=False))
         except StreamLost as lost:
             error = lost.error
-        except (Violation, DecodeError) as violation:
+        except (ProtocolViolation, DecodeError) as violation:
             error = Unreachable(f"{self._address} violated the protocol")
             log.warning("dropped the connection to %s: %s", self._address, violation)
         finally:
@@ -253,7 +253,9 @@ class CallStream:
 
     def _complete_call(self, answer: wire.Answer) -> None:
         if answer.id in self._unsent:
-            raise Violation(f"received a response to request {answer.id}, which was not sent")
+            raise ProtocolViolation(
+                f"received a response to request {answer.id}, which was not sent"
+            )
         future = self._pending.pop(answer.id, None)
         if future is None or future.done():
             return  # the caller has timed out or was canceled

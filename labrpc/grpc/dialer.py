@@ -18,7 +18,7 @@ from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.diagnosis import short_reason
-from labrpc.grpc.direct import DirectConnection, MessageCallback, NoDirectWay, connect
+from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, MessageCallback, connect
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
 from labrpc.grpc.status import call_errors
@@ -260,18 +260,18 @@ class DirectConnector:
         self.host = host.removeprefix("[").removesuffix("]")
 
     async def connect(self, offer: wire.Hello, timeouts: tuple[float, float]) -> DirectConnection:
-        """Connect to the port that the peer has offered, or raise `NoDirectWay`."""
+        """Connect to the port that the peer has offered, or raise `DirectConnectFailed`."""
         port, key = offer.direct_port, offer.direct_key
         return await connect(self.host, port, key, self.context(), timeouts)
 
     def context(self) -> ssl.SSLContext | None:
-        """Return the TLS context for a new connection, or raise `NoDirectWay`."""
+        """Return the TLS context for a new connection, or raise `DirectConnectFailed`."""
         try:
             return self._tls() if self._tls is not None else None
         except Exception as error:
             # For example, a certificate rotation has replaced only some of the files. gRPC still
             # uses the previous certificates.
-            raise NoDirectWay(f"TLS: {error}") from error
+            raise DirectConnectFailed(f"TLS: {error}") from error
 
 
 class StreamOpener:
@@ -480,7 +480,7 @@ class StreamOpener:
             stream.use_direct(await direct.connect(offer, (CONNECT_SECONDS, KEY_ACCEPT_SECONDS)))
             self.on_direct_connected()
             return stream
-        except NoDirectWay as error:
+        except DirectConnectFailed as error:
             stream.cancel()  # the peer expects its messages on the direct connection
             why = str(error)
         except BaseException:
@@ -497,7 +497,7 @@ class StreamOpener:
     ) -> DirectConnection | None:
         try:
             connection = await direct.connect(offer, (UPGRADE_SECONDS, UPGRADE_SECONDS))
-        except NoDirectWay as error:
+        except DirectConnectFailed as error:
             self.on_direct_failed(str(error))
             return None
         self.on_direct_connected()

@@ -47,7 +47,7 @@ _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only c
 log = logging.getLogger(__name__)
 
 
-class Offer:
+class DirectOffer:
     """An offer of a direct connection to one peer.
 
     Attributes:
@@ -102,14 +102,14 @@ class DirectPort:
         if tls is not None:
             self._tls = TlsPort(DirectConnection, tls, handshakes_max=connections_max)
         self._connections = 0  # offered or established, until their streams close
-        self._hosts: list[addresses.Resolved] = []
+        self._hosts: list[addresses.ResolvedAddress] = []
         self._address = Address("")
         self._bound = self._advertised = 0  # the numbers of the gRPC port
         self._fixed: _Listener | None = None  # open exactly while `_holds` is not empty
-        self._holds: dict[Offer, asyncio.TimerHandle] = {}
+        self._holds: dict[DirectOffer, asyncio.TimerHandle] = {}
         self._duty = _DutyCycle()
         self._ephemeral: _Listener | None = None  # stays open once it has been needed
-        self._offers: dict[bytes, Offer] = {}
+        self._offers: dict[bytes, DirectOffer] = {}
         self._adopting: set[asyncio.Task[object]] = set()
         self._unauthenticated: dict[DirectConnection, tuple[asyncio.Task[None], _Listener]] = {}
         self._missed_at: deque[float] = deque(maxlen=RECENT_MISSES)
@@ -171,7 +171,7 @@ class DirectPort:
             )
         return f"{problem}, which is slower; {advice}, or set direct_connections: false"
 
-    async def offer(self, dialed: str) -> Offer | None:
+    async def offer(self, dialed: str) -> DirectOffer | None:
         """Offer a connection to a peer that dialed the address `dialed`.
 
         Return None if there is no capacity or no port, or if the peer dialed neither the bound nor
@@ -196,7 +196,7 @@ class DirectPort:
             self._offers[offer.key] = offer
         return offer
 
-    def release(self, offer: Offer) -> None:
+    def release(self, offer: DirectOffer) -> None:
         """Withdraw an offer, or record that its connection has closed."""
         self._connections -= 1
         now = asyncio.get_running_loop().time()
@@ -222,7 +222,7 @@ class DirectPort:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _offer_fixed(self, dialed_port: int) -> Offer | None:
+    def _offer_fixed(self, dialed_port: int) -> DirectOffer | None:
         loop, number = asyncio.get_running_loop(), dialed_port + self._offset
         if self._fixed_number is None or number > _PORT_MAX or self._duty.must_rest(loop.time()):
             return None
@@ -234,11 +234,11 @@ class DirectPort:
                 return None
             self._fixed_error = ""
             self._duty.set_open(True, loop.time())
-        offer = Offer(self, self._fixed, number)
+        offer = DirectOffer(self, self._fixed, number)
         self._holds[offer] = loop.call_later(HOLD_SECONDS, self._end_hold, offer)
         return offer
 
-    def _end_hold(self, offer: Offer) -> None:
+    def _end_hold(self, offer: DirectOffer) -> None:
         """Close the fixed port, unless another offer still needs it."""
         if (timer := self._holds.pop(offer, None)) is None:
             return
@@ -248,14 +248,14 @@ class DirectPort:
             self._fixed = None
             self._duty.set_open(False, asyncio.get_running_loop().time())
 
-    def _offer_ephemeral(self) -> Offer | None:
+    def _offer_ephemeral(self) -> DirectOffer | None:
         if self._ephemeral is None:
             try:
                 self._ephemeral = self._listen_on_any_port()
             except OSError as error:
                 log.debug("cannot open a port for direct connections: %s", error)
                 return None
-        return Offer(self, self._ephemeral, self._ephemeral.number)
+        return DirectOffer(self, self._ephemeral, self._ephemeral.number)
 
     def _listen_on_any_port(self) -> "_Listener":
         for _ in range(_PORT_TRIES - 1):
@@ -317,7 +317,7 @@ class _Listener:
 
     def __init__(
         self,
-        hosts: Sequence[addresses.Resolved],
+        hosts: Sequence[addresses.ResolvedAddress],
         number: int,
         on_accept: Callable[["_Listener", socket.socket], None],
         *,

@@ -16,7 +16,7 @@ _DROPPED: Final = re.compile(r"closed|reset by peer|broken pipe|connection was l
 """Matches the ways in which grpcio and `http2.py` report that the peer ended the connection."""
 
 
-class Dropped(Unreachable):
+class ConnectionDropped(Unreachable):
     """The port accepted the connection and closed it at once, as gRPC does on a full port."""
 
 
@@ -58,7 +58,7 @@ async def fetch_cluster_info(
                     raise Refused("UNAUTHENTICATED", reason) from None
                 if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
-                kind = Dropped if _DROPPED.search(details) else Unreachable
+                kind = ConnectionDropped if _DROPPED.search(details) else Unreachable
                 raise kind(f"{address} cannot be reached: {why}") from None
             if code == "UNIMPLEMENTED":
                 details = (

@@ -27,7 +27,7 @@ _SHOWN_BYTES_MAX: Final = 32
 _SHOWN_CHARACTERS_MAX: Final = 64
 
 
-class Violation(Exception):
+class ProtocolViolation(Exception):
     """The peer violated the protocol. The error message is safe to send to the peer."""
 
 

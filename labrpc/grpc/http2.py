@@ -19,7 +19,7 @@ from urllib.parse import unquote
 from labrpc.grpc import http2_frames as frames
 from labrpc.grpc import resolver
 from labrpc.grpc.direct import MessageCallback
-from labrpc.grpc.http2_frames import HEAD, NUMBER, SETTING, WINDOW_BYTES, Broken
+from labrpc.grpc.http2_frames import HEAD, NUMBER, SETTING, WINDOW_BYTES, Http2ProtocolError
 from labrpc.grpc.status import CallError, StatusCode
 from labrpc.limits import (
     KEEPALIVE_SECONDS,
@@ -162,12 +162,14 @@ class Call:
         self._readable.set()
 
     def on_data(self, data: bytes) -> None:
-        """Parse received data into messages. Raise `Broken` on a compressed or oversized one."""
+        """Parse data into messages. A compressed or oversized one raises `Http2ProtocolError`."""
         self._buffer += data
         while len(self._buffer) >= _PREFIX.size:
             compressed, length = _PREFIX.unpack_from(self._buffer)
             if compressed or length > MESSAGE_BYTES_MAX:
-                raise Broken(f"received a compressed or oversized message of {length} bytes")
+                raise Http2ProtocolError(
+                    f"received a compressed or oversized message of {length} bytes"
+                )
             end = _PREFIX.size + length
             if len(self._buffer) < end:
                 return
@@ -275,13 +277,13 @@ class _Http2(asyncio.Protocol):
                     self.ready.done() or kind == frames.SETTINGS
                 ):
                     # Use the gRPC library's wording, which `diagnosis.py` matches.
-                    raise Broken("Expected SETTINGS frame")
+                    raise Http2ProtocolError("Expected SETTINGS frame")
                 if len(received) < end:
                     break
                 frame = bytes(received[HEAD.size : end])
                 del received[:end]
                 self._on_frame(kind, flags, stream & 0x7FFFFFFF, frame)
-        except (Broken, IndexError, StructError, ValueError) as broken:
+        except (Http2ProtocolError, IndexError, StructError, ValueError) as broken:
             self.abort(str(broken))
 
     def _on_frame(self, kind: int, flags: int, stream: int, frame: bytes) -> None:

@@ -26,7 +26,7 @@ _STATUS: Final = {8: "200", 9: "204", 10: "206", 11: "304", 12: "400", 13: "404"
 """The `:status` values in the HPACK static table, by index."""
 
 
-class Broken(Exception):
+class Http2ProtocolError(Exception):
     """The peer violated the HTTP/2 protocol."""
 
 
@@ -71,11 +71,11 @@ def request_headers(address: str, method: str, *, is_tls: bool) -> bytes:
 
 
 def strip_padding(flags: int, frame: bytes) -> bytes:
-    """Return a frame's payload without padding. Raise `Broken` or `IndexError` if it is invalid."""
+    """Strip a frame's padding. An invalid frame raises `Http2ProtocolError` or `IndexError`."""
     if not flags & PADDED:
         return frame
     if frame[0] >= len(frame):
-        raise Broken("the padding is longer than the frame")
+        raise Http2ProtocolError("the padding is longer than the frame")
     return frame[1 : len(frame) - frame[0]]
 
 

@@ -9,7 +9,14 @@ from struct import error as StructError
 from typing import Final
 
 from labrpc.grpc import http2_frames as frames
-from labrpc.grpc.http2_frames import HEAD, NUMBER, SETTING, WINDOW_BYTES, Broken, encode_frame
+from labrpc.grpc.http2_frames import (
+    HEAD,
+    NUMBER,
+    SETTING,
+    WINDOW_BYTES,
+    Http2ProtocolError,
+    encode_frame,
+)
 
 _STREAM: Final = 1
 
@@ -52,7 +59,7 @@ class Http2Tunnel:
         """Process bytes from the server, and return those of the stream.
 
         Raises:
-            Broken: The server violated the protocol.
+            Http2ProtocolError: The server violated the protocol.
         """
         if self._partial:
             data = self._partial + data
@@ -61,7 +68,7 @@ class Http2Tunnel:
             while size - at >= HEAD.size:
                 high, low, kind, flags, stream = HEAD.unpack_from(data, at)
                 if (length := high << 8 | low) > frames.FRAME_BYTES_MAX:
-                    raise Broken(f"received a frame of {length} bytes")
+                    raise Http2ProtocolError(f"received a frame of {length} bytes")
                 if (end := at + HEAD.size + length) > size:
                     break
                 frame, at = data[at + HEAD.size : end], end
@@ -71,7 +78,7 @@ class Http2Tunnel:
                 if kind != frames.DATA or flags:
                     self._on_control(kind, flags, stream & 0x7FFFFFFF, frame)
         except (IndexError, StructError) as error:
-            raise Broken(f"received a malformed frame: {error}") from None
+            raise Http2ProtocolError(f"received a malformed frame: {error}") from None
         self._partial = data[at:]
         if self._unacknowledged >= WINDOW_BYTES // 4:
             self.outgoing += frames.window_update(0, self._unacknowledged)

@@ -22,7 +22,7 @@ exhaust memory by requesting a thousand large values and reading none of them.
 RETRY_HINT: Final = "retry in 100 ms, or on another node"
 
 
-class Stopping(Exception):
+class PortClosing(Exception):
     """The port is closing. The operation was not started and can be retried on another node."""
 
     def __init__(self) -> None:
@@ -82,12 +82,12 @@ class PortInFlight:
         """Admit an operation of `size` bytes, which counts against the limits until `release`.
 
         Raises:
-            Stopping: The port is closing.
+            PortClosing: The port is closing.
             Refused: A limit is reached (RESOURCE_EXHAUSTED).
         """
         limits = self._limits
         if self.closing:
-            raise Stopping
+            raise PortClosing
         if usage.operations >= limits.connection_operations_max:
             bound = f"{limits.connection_operations_max} in-flight operations per connection"
         elif usage.bytes + size > limits.connection_bytes_max and usage.operations:

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
+from labrpc.grpc.in_flight import ConnectionInFlight, PortClosing, PortInFlight, internal_error
 from labrpc.grpc.tls import certificate_names
 from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -207,7 +207,7 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
             usage = ConnectionInFlight()
             try:
                 in_flight.admit(usage, len(raw))
-            except Stopping as stopping:
+            except PortClosing as stopping:
                 await _abort(context, Unreachable(str(stopping)))
             except Refused as refusal:
                 await _abort(context, refusal)

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Collection
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.grpc.in_flight import ConnectionInFlight, Stopping, internal_error
+from labrpc.grpc.in_flight import ConnectionInFlight, PortClosing, internal_error
 from labrpc.grpc.server import GrpcServer
 from labrpc.transport import (
     Address,
@@ -46,7 +46,7 @@ class LocalFirstTransport:
         usage = ConnectionInFlight()
         try:
             port.in_flight.admit(usage, len(body))
-        except Stopping as stopping:
+        except PortClosing as stopping:
             raise Unreachable(str(stopping)) from None
         try:
             async with asyncio.timeout(timeout) as limit:

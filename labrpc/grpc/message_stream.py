@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from typing import Any, Protocol
 
 from labrpc.grpc.direct import DirectConnection, MessageCallback
-from labrpc.grpc.handshake import Violation
+from labrpc.grpc.handshake import ProtocolViolation
 
 
 class MessageStream(Protocol):
@@ -96,7 +96,7 @@ class UpgradableStream:
             return await self._grpc.for_each(until_marker)
         except _Marker:
             if not self._direct.done() or self._direct.cancelled():
-                raise Violation("the stream has no direct connection to move to") from None
+                raise ProtocolViolation("the stream has no direct connection to move to") from None
         await self.upgrade()
         return await self._direct.result().for_each(callback)
 

@@ -13,8 +13,8 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import CallPolicy
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.direct import LARGE_BYTES
-from labrpc.grpc.handshake import Violation
-from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
+from labrpc.grpc.handshake import ProtocolViolation
+from labrpc.grpc.in_flight import ConnectionInFlight, PortClosing, PortInFlight, internal_error
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, large_head
 from labrpc.grpc.message_stream import MessageStream
 from labrpc.limits import (
@@ -78,7 +78,7 @@ class ServerStream:
         self._reader: asyncio.Task[object] | None = None
 
     async def read(self) -> None:
-        """Serve requests until the stream closes. May raise `Violation` or `DecodeError`."""
+        """Serve the stream until it closes. May raise `ProtocolViolation` or `DecodeError`."""
         self._reader = asyncio.current_task()
         writer = asyncio.create_task(self._write_loop())
         try:
@@ -96,7 +96,7 @@ class ServerStream:
     def _on_message(self, message: bytes) -> Awaitable[None] | None:
         requests = wire.Requests.FromString(message).requests
         if len(requests) > BATCH_ITEMS_MAX:
-            raise Violation(f"too many requests in one message: {len(requests)}")
+            raise ProtocolViolation(f"too many requests in one message: {len(requests)}")
         for request in requests[:]:  # a repeated field's own iterator is slow
             self._dispatch(request)
         return self.wait_flushed() if len(self._responses) > _RESPONSES_QUEUED_MAX else None
@@ -126,7 +126,7 @@ class ServerStream:
             if policy is not None:
                 handler = policy.authorize_call(method, body, handler)
             self._in_flight.admit(self._usage, size)
-        except Stopping as stopping:
+        except PortClosing as stopping:
             fields: ResponseFields = {"id": request.id, "stopping": True, "message": str(stopping)}
             self._queue(fields, None)
             return

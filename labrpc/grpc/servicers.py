@@ -16,8 +16,13 @@ from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Authorizer, PeerInfo
 from labrpc.grpc.direct import LARGE_BYTES
-from labrpc.grpc.direct_port import DirectPort, Offer
-from labrpc.grpc.handshake import CREDENTIAL_BYTES_MAX, PROTOCOL_VERSION, Identity, Violation
+from labrpc.grpc.direct_port import DirectOffer, DirectPort
+from labrpc.grpc.handshake import (
+    CREDENTIAL_BYTES_MAX,
+    PROTOCOL_VERSION,
+    Identity,
+    ProtocolViolation,
+)
 from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
 from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
@@ -213,7 +218,7 @@ class WireServices:
 
     @contextmanager
     def _upgradable(
-        self, grpc: MessageStream, offer: Offer | None, dialed: str
+        self, grpc: MessageStream, offer: DirectOffer | None, dialed: str
     ) -> Iterator[MessageStream]:
         """Yield a stream that moves to the offered connection, and close the offer afterward."""
         loop = asyncio.get_running_loop()
@@ -239,7 +244,7 @@ class WireServices:
             return
         frames = wire.Frames.FromString(message).frames
         if len(frames) > BATCH_ITEMS_MAX:
-            raise Violation(f"too many frames in one message: {len(frames)}")
+            raise ProtocolViolation(f"too many frames in one message: {len(frames)}")
         self.frames_received += len(frames)
         for frame in frames:
             self._deliver_frame(sender, frame)
@@ -370,15 +375,15 @@ class WireServices:
             self._log_refusal(peer.address, refused.message)
             await _abort_with(context, refused)
         error = None if reader.cancelled() else reader.exception()
-        if isinstance(error, Violation | DecodeError):
-            reason = str(error) if isinstance(error, Violation) else "malformed message"
+        if isinstance(error, ProtocolViolation | DecodeError):
+            reason = str(error) if isinstance(error, ProtocolViolation) else "malformed message"
             log.warning("disconnected %s (%.64r): %s", peer.address, peer.sender, reason)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         elif error is not None and not isinstance(error, DISCONNECT_ERRORS):
             await _abort_with(context, internal_error(f"the stream from {peer.address}", error))
 
 
-async def _wait_for_connection(context: Context, offer: Offer) -> MessageStream:
+async def _wait_for_connection(context: Context, offer: DirectOffer) -> MessageStream:
     """Return the direct connection of a peer that sends nothing until it has one."""
     try:
         connection = await offer.connection()

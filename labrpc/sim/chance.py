@@ -5,7 +5,7 @@ from random import Random
 Seed = int | str
 
 
-class Chance:
+class RngStreams:
     """The source of all randomness in one run.
 
     Args:
@@ -21,3 +21,6 @@ class Chance:
         Requesting the same stream again returns a new RNG that starts from the beginning.
         """
         return Random(f"{self.seed}/{stream}")  # a str seed is stable across processes
+
+
+Chance = RngStreams  # the older name

@@ -24,7 +24,7 @@ from typing import Final
 from labrpc.address_book import AddressBook
 from labrpc.errors import AddressInUse, Refused, RpcError, Unknown, Unreachable
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX, CLOSE_GRACE_SECONDS
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.dns import Resolver
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
@@ -157,7 +157,7 @@ class SimNetwork:
         faults: The default for links that have no faults of their own.
     """
 
-    def __init__(self, rngs: Chance, faults: Faults = HEALTHY) -> None:
+    def __init__(self, rngs: RngStreams, faults: Faults = HEALTHY) -> None:
         self.counts = TrafficCounts()
         self.on_handler_error: Callable[[Address, str, Exception], None] | None = None
         """An optional callback for handler exceptions, which are logged in any case."""

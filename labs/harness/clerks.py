@@ -13,7 +13,7 @@ from labs.harness.kv_history import Call, OpKind, check_history, spans
 from labs.harness.run_stats import note_operations
 from labs.harness.value_diff import format_difference
 from labs.kv import Err, Read
-from simulator.linearizability import NotLinearizable, Undecided
+from simulator.linearizability import NotLinearizable, SearchExhausted
 from simulator.page.record import RECORDER
 
 UNANSWERED_MAX: Final = 5
@@ -72,7 +72,7 @@ class Recorder:
 
         Raises:
             NotLinearizable: The history is not linearizable.
-            Undecided: The check exhausted its step budget.
+            SearchExhausted: The check exhausted its step budget.
         """
         try:
             check_history(self.calls, edition)
@@ -83,7 +83,9 @@ class Recorder:
     def look_for_contradiction(self, edition: Edition) -> None:
         """After another failure, look for a linearizability violation to visualize."""
         if RECORDER.get() is not None:
-            with suppress(NotLinearizable, Undecided):  # the original failure is the one reported
+            with suppress(
+                NotLinearizable, SearchExhausted
+            ):  # the original failure is the one reported
                 self.judge(edition)
 
     def out_of_time(self) -> LabFailure:

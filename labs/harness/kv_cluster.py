@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.labnet import LabNetwork
 from labs import kvraft
 from labs.harness.clerks import (
@@ -77,7 +77,7 @@ class KvCluster(Tester):
         versioned: MakeVersioned = kvraft.VersionedClerk,
     ) -> None:
         super().__init__()
-        chance = Chance(seed)
+        chance = RngStreams(seed)
         self.edition = edition
         self.rng = chance.rng("tester")
         self.network = LabNetwork(chance.rng("network"))

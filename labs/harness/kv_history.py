@@ -12,7 +12,7 @@ from typing import Final
 
 from labs.harness.edition import Edition
 from labs.kv import Err
-from simulator.linearizability import ILLEGAL, NotLinearizable, Undecided, check_linearizable
+from simulator.linearizability import ILLEGAL, NotLinearizable, SearchExhausted, check_linearizable
 from simulator.page.record import Blame, Span
 
 
@@ -140,7 +140,7 @@ def check_history(calls: Iterable[Call], edition: Edition) -> None:
 
     Raises:
         NotLinearizable: The history of a key is not linearizable.
-        Undecided: The check exhausted its step budget, which also fails the test.
+        SearchExhausted: The check exhausted its step budget, which also fails the test.
     """
     keys: dict[str, list[Call]] = {}
     for call in calls:
@@ -149,7 +149,7 @@ def check_history(calls: Iterable[Call], edition: Edition) -> None:
         model = StringsModel(of_key) if edition is Edition.E2024 else VersionedModel()
         try:
             check_linearizable(of_key, model)
-        except (NotLinearizable, Undecided) as failure:
+        except (NotLinearizable, SearchExhausted) as failure:
             failure.add_note(f"key {key!r}")
             raise
 

@@ -3,7 +3,7 @@
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.labnet import LabEnd, LabNetwork
 from labs import kvsrv
 from labs.harness.clerks import RecordedStringsClerk, RecordedVersionedClerk, Recorder
@@ -27,7 +27,7 @@ class KvsrvCluster(Tester):
 
     def __init__(self, *, seed: str, edition: Edition, reliable: bool) -> None:
         super().__init__()
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self.rng = self._chance.rng("tester")
         self.edition = edition
         self.network = LabNetwork(self._chance.rng("network"))

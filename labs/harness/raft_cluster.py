@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 import msgpack
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import CallFaults, LabEnd, LabNetwork, LabServer
 from labs.harness.cluster_tracer import ClusterTracer, route_of
@@ -93,11 +93,11 @@ class RaftCluster(Tester):
     ) -> None:
         super().__init__()
         self.count, self.edition = count, edition
-        self.rng = Chance(seed).rng("tester")
+        self.rng = RngStreams(seed).rng("tester")
         self.servers: list[RaftServer | None] = [None] * count
         self.connected = [False] * count
         self.index_max = 0  # the highest index that any server has applied
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self._snapshots, self._make = snapshots, make
         self._network = LabNetwork(self._chance.rng("network"))
         self._network.reliable = reliable

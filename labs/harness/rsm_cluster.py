@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork
 from labs.harness.edition import LabFailure, Tester
@@ -51,7 +51,7 @@ class RsmCluster(Tester):
 
     def __init__(self, *, seed: str, maxraftstate: int = NEVER) -> None:
         super().__init__()
-        chance = Chance(seed)
+        chance = RngStreams(seed)
         self._network = LabNetwork(chance.rng("network"))
         self.group: ServerGroup[RSM] = ServerGroup(
             self._make, SERVERS, self._network, chance, maxraftstate=maxraftstate

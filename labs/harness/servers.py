@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 from typing import Generic, Protocol, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork, LabServer
 from labs.harness.cluster_tracer import ClusterTracer
@@ -70,7 +70,7 @@ class ServerGroup(Generic[S]):
         make: Make[S],
         count: int,
         network: LabNetwork,
-        chance: Chance,
+        chance: RngStreams,
         *,
         maxraftstate: int,
     ) -> None:

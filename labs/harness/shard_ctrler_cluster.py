@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
@@ -33,7 +33,7 @@ class ShardCtrlerCluster(Tester):
         self, *, seed: str, network: LabNetwork | None = None, prefix: str = "ctrler"
     ) -> None:
         super().__init__()
-        chance = Chance(f"{seed}/{prefix}")
+        chance = RngStreams(f"{seed}/{prefix}")
         self._chance = chance
         self.rng = chance.rng("tester")
         self.network = network or LabNetwork(chance.rng("network"))

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Generic, Protocol, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork, LabServer
 from labrpc.transport import Address
@@ -112,7 +112,7 @@ class Group(Generic[S]):
     def __init__(
         self,
         network: LabNetwork,
-        chance: Chance,
+        chance: RngStreams,
         gid: GroupId,
         names: Sequence[Address],
         start: StartServer[S],

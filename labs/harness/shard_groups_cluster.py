@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Final, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
@@ -69,7 +69,7 @@ class ShardGroupsCluster(Tester):
         maxraftstate: int = NEVER,
         with_group1: bool = True,
     ) -> None:
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self.rng = self._chance.rng("tester")
         self.network = LabNetwork(self._chance.rng("network"))
         self.network.reliable = reliable

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
@@ -35,7 +35,7 @@ class ShardKVCluster(Tester):
     """
 
     def __init__(self, *, seed: str, reliable: bool, maxraftstate: int) -> None:
-        self._chance = Chance(seed)
+        self._chance = RngStreams(seed)
         self.rng = self._chance.rng("tester")
         self.network = LabNetwork(self._chance.rng("network"))
         self.network.reliable = reliable

@@ -47,7 +47,7 @@ class Table(NamedTuple):
     last: bytes
 
 
-class Piece(NamedTuple):
+class SizedRange(NamedTuple):
     """A key range with its size on disk and its estimated dead space, in bytes."""
 
     starts: tuple[bytes, ...]
@@ -162,18 +162,18 @@ def dead_bytes(
     return max(0, disk_bytes - stored(sample))
 
 
-def join_pieces(parts: Iterable[Piece]) -> list[Piece]:
+def join_pieces(parts: Iterable[SizedRange]) -> list[SizedRange]:
     """Join adjacent pieces until each has about `PIECE_BYTES`."""
-    pieces: list[Piece] = []
+    pieces: list[SizedRange] = []
     for part in parts:
         if pieces and pieces[-1].size < PIECE_BYTES:
             starts, _, size, dead = pieces.pop()
-            part = Piece(starts + part.starts, part.end, size + part.size, dead + part.dead)
+            part = SizedRange(starts + part.starts, part.end, size + part.size, dead + part.dead)
         pieces.append(part)
     return pieces
 
 
-def bytes_to_compact(piece: Piece, tables: Iterable[Table]) -> int:
+def bytes_to_compact(piece: SizedRange, tables: Iterable[Table]) -> int:
     """Return the most that compacting `piece` writes before it deletes anything.
 
     Tables of level 0 overlap each other, so all of them may be rewritten, together with level 1.

@@ -17,7 +17,7 @@ import plyvel
 
 from raft import file_checks
 from raft.disk import dead_space
-from raft.disk.dead_space import Piece, Row, Table
+from raft.disk.dead_space import Row, SizedRange, Table
 from raft.disk.large_values import LargeValues
 from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_options import MIB, LevelDBOptions
@@ -42,7 +42,7 @@ class CompactionDeferred(RaftError):
 class SpaceEstimate(NamedTuple):
     """The pieces of a database in key order, and the CPU time that it took to measure them."""
 
-    pieces: Sequence[Piece]
+    pieces: Sequence[SizedRange]
     cpu_seconds: float
 
 
@@ -122,7 +122,7 @@ class DatabaseSpace:
         """Estimate the dead space of every piece of the tables."""
         return await self._in_background(self._estimate)
 
-    async def compact(self, piece: Piece) -> int:
+    async def compact(self, piece: SizedRange) -> int:
         """Rewrite a piece without its dead rows, and return by how many bytes the tables shrank.
 
         Call `flush` after the last piece.
@@ -199,7 +199,7 @@ class DatabaseSpace:
                     break
                 rows = _scan_next_range(raw, lo, hi)
                 dead = dead_space.dead_bytes(lo, disk_bytes, rows, self._size, stored)
-                found.append(Piece((lo,), hi, disk_bytes, dead))
+                found.append(SizedRange((lo,), hi, disk_bytes, dead))
         finally:
             raw.close()
         return SpaceEstimate(dead_space.join_pieces(found), thread_time() - started)

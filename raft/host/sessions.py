@@ -11,7 +11,7 @@ command that the client abandoned counts as answered.
 **Invariant: a command takes effect at most once.** A retry is recognized at every stage:
 
 - From the command's first application until the floor passes it, its result is stored, having been
-  written in the same batch as its effect. `check` returns `Recorded`.
+  written in the same batch as its effect. `check` returns `RecordedResult`.
 - After the floor passes it, `check` returns `STALE`, because the floor never decreases.
 - After the session is dropped, `check` returns `EXPIRED`, because the counter never decreases and
   so the session's number is never assigned again.
@@ -62,7 +62,7 @@ _CACHED_MAX: Final = 1_024
 """Maximum number of decoded sessions cached per table. Each takes at most 1 KiB."""
 
 
-class Verdict(Enum):
+class SequenceCheck(Enum):
     """The result of `check` for a command that has no recorded result."""
 
     FRESH = "fresh"  # new and allowed: apply it, then `record` its result
@@ -72,7 +72,7 @@ class Verdict(Enum):
     REUSED = "reused"  # client error: the sequence number was used for another command
 
 
-_FRESH: Final = Verdict.FRESH  # avoids a 60 ns enum lookup
+_FRESH: Final = SequenceCheck.FRESH  # avoids a 60 ns enum lookup
 
 
 class Digestible(Protocol):
@@ -99,13 +99,13 @@ client acknowledges it, so pass the digest of a large command.
 Result = bytes | Encodable
 
 
-class Recorded(NamedTuple):
+class RecordedResult(NamedTuple):
     """The stored result of a command that was already applied. It may be a rejection."""
 
     result: bytes
 
 
-Outcome = Verdict | Recorded
+Outcome = SequenceCheck | RecordedResult
 
 
 class SessionRowDamaged(StopReplica):
@@ -195,19 +195,19 @@ class SessionTable:
         """
         state = self._cached.get(session) or self._load(rows, session)
         if state is None:
-            return Verdict.EXPIRED
+            return SequenceCheck.EXPIRED
         if floor < state.floor:
             floor = state.floor
         if seq < floor:
-            return Verdict.STALE
+            return SequenceCheck.STALE
         record = state.results.get(seq)
         if record is not None:
             data = _encode_record(record)
             if data[9:17] != _digest_of(command):
-                return Verdict.REUSED
-            return Recorded(data[17:])
+                return SequenceCheck.REUSED
+            return RecordedResult(data[17:])
         if seq >= floor + self.window:
-            return Verdict.OVER_WINDOW
+            return SequenceCheck.OVER_WINDOW
         return _FRESH
 
     def record(

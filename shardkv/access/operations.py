@@ -40,7 +40,7 @@ from shardkv.protocol.commands import (
     Commit,
     DeleteRange,
     Finish,
-    Forget,
+    ForgetOutcomes,
     HintedWrite,
     Mutation,
     Op,
@@ -48,14 +48,14 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
     RenewTtls,
-    Settle,
+    ResolveOutcome,
 )
 from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
 from shardkv.protocol.kv import Get, Operation, Proposal
 
 
 def authorize_operation(permissions: KeyPermissions, operation: Operation) -> None:
-    """Raise `NotAllowed` if the user lacks permission for one of the operation's keys."""
+    """Raise `PermissionDenied` if the user lacks permission for one of the operation's keys."""
     if isinstance(operation, Proposal):
         _authorize_command(permissions, operation.command)
     elif isinstance(operation, Get):
@@ -65,7 +65,10 @@ def authorize_operation(permissions: KeyPermissions, operation: Operation) -> No
 
 
 def authorize_read(permissions: KeyPermissions, key: bytes) -> None:
-    """Raise `NotAllowed` if the user may not read a key. Chunks still need their record checked."""
+    """Raise `PermissionDenied` if the user may not read a key.
+
+    For a chunk, the caller must still check its record.
+    """
     if not (permissions.reads and is_chunk_key(key)):
         require_permission(permissions, READ, key)
 
@@ -107,7 +110,7 @@ def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> N
                 keeps = permissions.reads if ttl is None else ttl == 0 and permissions.writes
                 if not (keeps and is_chunk_key(key)):
                     require_permission(permissions, WRITE, key)
-        case OpenSession() | OpenSessionFor() | Finish() | Settle() | Forget():
+        case OpenSession() | OpenSessionFor() | Finish() | ResolveOutcome() | ForgetOutcomes():
             pass  # these have no keys; `shardkv/server/authorization.py` checks their sessions
         case _:
             assert_never(command)

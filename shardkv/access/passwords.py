@@ -29,7 +29,13 @@ from typing import Final, TypeVar
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
-from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
+from shardkv.errors import (
+    InvalidArgument,
+    InvalidCredentials,
+    Overloaded,
+    TooManyLogins,
+    Unauthenticated,
+)
 
 GUESSES_MAX: Final = 10
 """Number of different wrong passwords allowed in a burst, per user and address."""
@@ -84,17 +90,17 @@ class PasswordChecker:
         Args:
             salt: The cluster's salt.
             address: The client's IP address.
-            verify: Raises `NotLoggedIn` if the credential is wrong. It may return None instead, to
-                admit the client without confirming the password, which then counts as a guess.
+            verify: Raises `Unauthenticated` if the credential is wrong. It may return None instead,
+                to admit the client without confirming the password, which then counts as a guess.
 
         Raises:
-            WrongLogin: No user can have this name and password.
+            InvalidCredentials: No user can have this name and password.
             TooManyLogins: The address sent too many wrong passwords; this one was not checked.
             Overloaded: Too many passwords are waiting to be hashed.
         """
         *earlier, last = tokens.password_variants(password)
         for variant in earlier:
-            with suppress(NotLoggedIn):
+            with suppress(Unauthenticated):
                 if (result := await self._check(name, variant, salt, address, verify)) is not None:
                     return result
         return await self._check(name, last, salt, address, verify)
@@ -123,13 +129,13 @@ class PasswordChecker:
         if credential is None:
             self._count_guess(source, tag)
             if not is_valid_login(name, password):
-                raise WrongLogin
+                raise InvalidCredentials
             credential = self._unconfirmed.get(tag) or await self._shared_hash(
                 tag, name, password, salt
             )
         try:
             result = await verify(credential)
-        except NotLoggedIn:
+        except Unauthenticated:
             self._reject(source, tag, credential)
             raise
         if result is None:

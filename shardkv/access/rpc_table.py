@@ -137,7 +137,9 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.CHANGE_MEMBERS: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.ChangeMembers
     ),
-    admin.TRANSFER: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Transfer),
+    admin.TRANSFER: Rpc(
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.TransferLeadership
+    ),
     admin.MEMBERSHIP_STATUS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     usage.SIZES: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
@@ -152,16 +154,14 @@ RPCS: Final[Mapping[str, Rpc]] = {
     events.SENT_BYTES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     # Disk space
     compaction.COMPACT: Rpc(
-        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Empty
     ),
     # Backup
     backup.HOLD: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.RELEASE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.LOG: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.RETAIN: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
-    backup.POINT_DONE: Rpc(
-        AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Nothing
-    ),
+    backup.POINT_DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Empty),
     backup.PAUSE_TRANSACTIONS: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(
         AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot
@@ -169,12 +169,14 @@ RPCS: Final[Mapping[str, Rpc]] = {
     backup.NEXT: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.CLOSE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.SETTINGS: Rpc(AccessRule.BACKUP, Startup.ANSWERED),
-    backup.DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Nothing),
+    backup.DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Empty),
     # Replica verification
     verify.BEGIN: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     verify.MARK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     verify.PROGRESS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
-    verify.CONDEMN: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=verify.Condemn),
+    verify.CONDEMN: Rpc(
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=verify.DiscardReplica
+    ),
     # Recovery
     recovery.SURVIVOR: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     recovery.SHARD_STATES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
@@ -182,7 +184,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
         AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.RecreateGroup
     ),
     recovery.RETIRE: Rpc(
-        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Retire
+        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.RetireReplica
     ),
     # Shard migration and sessions
     migration.PULL: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),

@@ -11,12 +11,12 @@ from labrpc.errors import Refused
 from shardkv.access.permissions import KeyPermissions, RequiredPermission
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import (
-    NotAllowed,
-    NotLoggedIn,
+    InvalidCredentials,
+    PermissionDenied,
     ShardKVError,
     TokenExpired,
+    Unauthenticated,
     Unavailable,
-    WrongLogin,
 )
 from shardkv.util.text import shown
 
@@ -41,15 +41,15 @@ def check_access(rule: AccessRule | None, user: User) -> None:
         rule: The call's rule, or None if it has not been assigned one.
 
     Raises:
-        NotLoggedIn: The call is not allowed without authentication.
-        NotAllowed: The user lacks the required permission.
+        Unauthenticated: The call is not allowed without authentication.
+        PermissionDenied: The user lacks the required permission.
     """
     if user.is_operator or rule is AccessRule.OPEN:
         return
     if user.name == ANYBODY and (
         rule in (None, AccessRule.OPERATE, AccessRule.BACKUP) or not user.permissions.reads
     ):
-        raise NotLoggedIn
+        raise Unauthenticated
     if rule is None or rule is AccessRule.OPERATE:
         raise denial_error(user.name, "operate this cluster")
     if not user.can_back_up and rule is AccessRule.BACKUP:
@@ -60,18 +60,18 @@ def is_allowed(rule: AccessRule | None, user: User) -> bool:
     """Return whether the user passes `check_access`."""
     try:
         check_access(rule, user)
-    except NotAllowed:
+    except PermissionDenied:
         return False
     return True
 
 
 def require_permission(permissions: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
-    """Raise `NotAllowed` if the user lacks a permission on a key or prefix."""
+    """Raise `PermissionDenied` if the user lacks a permission on a key or prefix."""
     if not need.is_granted(permissions, key):
         raise denial_error(permissions.name, need.verb, key)
 
 
-def denial_error(user: str, what: str, key: bytes | None = None) -> NotAllowed:
+def denial_error(user: str, what: str, key: bytes | None = None) -> PermissionDenied:
     """Return the error for a denied action. It reveals nothing that is not in the request.
 
     Args:
@@ -79,9 +79,9 @@ def denial_error(user: str, what: str, key: bytes | None = None) -> NotAllowed:
         key: The key that the action was attempted on.
     """
     if user == ANYBODY:
-        return NotLoggedIn()
+        return Unauthenticated()
     to = "" if key is None else f" '{shown(key, KEY_CHARACTERS_MAX)}'"
-    return NotAllowed(
+    return PermissionDenied(
         f"user {user} may not {what}{to}; run `shardkv whoami` to see the user's permissions"
     )
 
@@ -99,22 +99,26 @@ def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
     """
     if isinstance(error, Unavailable):
         return Refused("UNAVAILABLE", str(error))
-    if isinstance(error, NotLoggedIn) and version > 1:
+    if isinstance(error, Unauthenticated) and version > 1:
         return Refused(_UNAUTHENTICATED, str(error))
     return Refused(_DENIED, str(error))
 
 
-def parse_denial(why: str) -> NotAllowed:
+def parse_denial(why: str) -> PermissionDenied:
     """Reconstruct the error from the text of a denial."""
-    known = (error for error in (NotLoggedIn(), WrongLogin(), TokenExpired()) if str(error) == why)
-    return next(known, NotAllowed(why))
+    known = (
+        error
+        for error in (Unauthenticated(), InvalidCredentials(), TokenExpired())
+        if str(error) == why
+    )
+    return next(known, PermissionDenied(why))
 
 
-def from_rpc_refusal(refusal: Refused) -> NotAllowed | None:
+def from_rpc_refusal(refusal: Refused) -> PermissionDenied | None:
     """Reconstruct the error from an RPC rejection, or return None if it is not an access denial."""
     if refusal.code == _DENIED:
-        return NotAllowed(refusal.message)
+        return PermissionDenied(refusal.message)
     if refusal.code != _UNAUTHENTICATED:
         return None
     error = parse_denial(refusal.message)
-    return error if isinstance(error, NotLoggedIn) else NotLoggedIn(refusal.message)
+    return error if isinstance(error, Unauthenticated) else Unauthenticated(refusal.message)

@@ -46,7 +46,7 @@ SHARDS_PER_GROUP: Final = 5
 """The recommended minimum of shards per group, which keeps each within 20% above the mean."""
 
 
-class GroupIsElsewhere(ShardKVError):
+class GroupExistsElsewhere(ShardKVError):
     """The group already exists on other nodes. A group ID is never reused for another group."""
 
     def __init__(self, gid: int, nodes: Sequence[str]) -> None:
@@ -56,7 +56,7 @@ class GroupIsElsewhere(ShardKVError):
         )
 
 
-class TooFewCopies(ShardKVError):
+class TooFewReplicas(ShardKVError):
     """A group would have fewer voters than the nodes allow, and `few_copies` was not set."""
 
     def __init__(self, gid: int, risk: str) -> None:
@@ -116,7 +116,7 @@ async def join_groups(
         command: Returns the controller command that joins the groups and assigns their shards.
 
     Raises:
-        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies: Nothing was changed.
+        ConfigError, UnknownNode, GroupExistsElsewhere, TooFewReplicas: Nothing was changed.
         NodeCordoned: A node is out of service. If it was cordoned during the join, a group that was
             already created stays without shards.
         ChangeRefused: The controller rejected the join. A group that was already created remains
@@ -253,12 +253,12 @@ def check_join(spec: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
     if record is not None:
         member_nodes = [str(member.node) for member in record.members]
         if sorted(member_nodes) != sorted(spec.nodes):
-            raise GroupIsElsewhere(spec.gid, member_nodes)
+            raise GroupExistsElsewhere(spec.gid, member_nodes)
     if spec.gid not in view.config.groups:
         check_targets(view.directory, spec.nodes)
     risk = too_few_voters_warning(len(spec.nodes), len(nodes))
     if record is None and risk and not few_copies:
-        raise TooFewCopies(spec.gid, risk)
+        raise TooFewReplicas(spec.gid, risk)
 
 
 def join_request(spec: GroupSpec, seen: Statuses, nodes: Mapping[str, str]) -> JoiningGroup:
@@ -405,7 +405,7 @@ def preview_join(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = F
     A group that does not exist gets a placeholder UUID.
 
     Raises:
-        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: See
+        ConfigError, UnknownNode, GroupExistsElsewhere, TooFewReplicas, ChangeRefused: See
             `join_groups`.
     """
     nodes = view.directory.client_addresses()

@@ -35,7 +35,7 @@ from shardkv.admin.operator import (
 from shardkv.admin.replica_moves import (
     BeginChange,
     MemberChange,
-    Refuse,
+    RejectChange,
     ReplicaMoveStep,
     groups_of,
     groups_on,
@@ -142,7 +142,7 @@ class Drain:
             directory, cluster = await self._observe()
             check_registered(directory, self._nodes)
             moves = planned_moves(self._nodes, cluster)
-            if not isinstance(moves, Refuse):
+            if not isinstance(moves, RejectChange):
                 if not any([await self._is_rejected(move, cluster.seen) for move in moves]):
                     self._blocked_since = None
                     return moves, cluster
@@ -185,11 +185,11 @@ class Drain:
         match step:
             case Complete():
                 return None if await self._mark_drained(directory) else ""
-            case Refuse(reason) if self._may_ask_again():
+            case RejectChange(reason) if self._may_ask_again():
                 self._objections.clear()
                 self._reporter.report_wait(reason)
                 return reason
-            case Refuse():
+            case RejectChange():
                 raise self._refusal_error(step, cluster)
             case Wait(reason):
                 self._reporter.report_wait(reason)
@@ -235,7 +235,7 @@ class Drain:
         directory = await self._client.set_node_states(decide, timeout=CONTROLLER_SECONDS)
         return all(state_of(directory, node) is NodeState.DRAINED for node in self._nodes)
 
-    def _refusal_error(self, refusal: Refuse, cluster: Observation) -> MembersRefused:
+    def _refusal_error(self, refusal: RejectChange, cluster: Observation) -> MembersRefused:
         draining = [node for node in self._nodes if cluster.states[node] is NodeState.DRAINING]
         rest = still_draining_advice(draining) if draining else "nothing was changed"
         return MembersRefused(f"{refusal.reason}; {rest}")

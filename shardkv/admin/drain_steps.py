@@ -13,7 +13,7 @@ from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait
 from shardkv.admin.replica_moves import (
     MemberChange,
-    Refuse,
+    RejectChange,
     ReplicaMoveStep,
     describe_change,
     groups_of,
@@ -57,7 +57,7 @@ def next_drain_step(
 ) -> ReplicaMoveStep | AwaitingReplicas:
     """Return the next step towards leaving no replica on the nodes.
 
-    The result is `Complete` once the nodes are empty. It is `Refuse` only if a replica has no
+    The result is `Complete` once the nodes are empty. It is `RejectChange` only if a replica has no
     eligible target and nothing else can be moved.
     """
     steps: list[ReplicaMoveStep | AwaitingReplicas] = []
@@ -71,14 +71,16 @@ def next_drain_step(
             return step  # Copy one replica at a time.
         steps.append(step)
     for step in steps:
-        if not isinstance(step, Wait | Refuse):
+        if not isinstance(step, Wait | RejectChange):
             return step
     if steps:
-        return min(steps, key=lambda step: isinstance(step, Refuse))
+        return min(steps, key=lambda step: isinstance(step, RejectChange))
     return _wait_for_removals(nodes, cluster)
 
 
-def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberChange, ...] | Refuse:
+def planned_moves(
+    nodes: Sequence[str], cluster: Observation
+) -> tuple[MemberChange, ...] | RejectChange:
     """Return the moves that would empty the nodes if nothing else changed, or why they cannot."""
     load = _replica_counts(cluster)
     moves: list[MemberChange] = []
@@ -88,7 +90,7 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberCha
             reason = (
                 f"{title(gid)} has no leader, so its membership cannot change; see `shardkv status`"
             )
-            return Refuse(reason, busy=True)
+            return RejectChange(reason, busy=True)
         leader, group = found
         voters = [member.node for member in group.voters]
         for source, arriving in moves_in_flight(group).items():
@@ -97,11 +99,11 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberCha
                 moves += [MemberChange(gid, (arriving,), (source,))] if source in nodes else []
         for source in _departure_order(nodes, voters, leader, cluster):
             to = _choose_target(source, voters, gid, nodes, cluster, load)
-            if isinstance(to, Refuse):
+            if isinstance(to, RejectChange):
                 return to
             move = MemberChange(gid, (to,), (source,))
             step = None if _is_changing(group) else next_step(move, cluster.seen)
-            if isinstance(step, Refuse):
+            if isinstance(step, RejectChange):
                 return step
             voters = [to if node == source else node for node in voters]
             load[to] += 1
@@ -114,7 +116,7 @@ def describe_moves(moves: Sequence[MemberChange], seen: Statuses) -> list[str]:
     lines: list[str] = []
     started: set[int] = set()
     for move in moves:
-        if move.gid in started or isinstance(next_step(move, seen), Refuse):
+        if move.gid in started or isinstance(next_step(move, seen), RejectChange):
             lines.append(f"{title(move.gid)}: then move {move.departing[0]} to {move.arriving[0]}")
         else:
             lines += describe_change(move, seen)
@@ -162,14 +164,14 @@ def _group_step(
         voters = [member.node for member in group.voters]
         source = _departure_order(nodes, voters, leader, cluster)[0]
         to = _choose_target(source, voters, gid, nodes, cluster, _replica_counts(cluster))
-        if isinstance(to, Refuse):
+        if isinstance(to, RejectChange):
             return to
         if not _is_running(to, cluster):
             return Wait(f"{to}, the target for the replica of {title(gid)}, is not responding")
         avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
         step = next_step(MemberChange(gid, (to,), (source,)), seen, avoid)
     # The remaining rejections, such as too few live voters, can clear when a node restarts.
-    return Wait(step.reason) if isinstance(step, Refuse) else step
+    return Wait(step.reason) if isinstance(step, RejectChange) else step
 
 
 def _wait_for_removals(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
@@ -203,7 +205,7 @@ def _choose_target(
     nodes: Sequence[str],
     cluster: Observation,
     load: Mapping[str, int],
-) -> str | Refuse:
+) -> str | RejectChange:
     """Choose the node that replaces `source`.
 
     The best node shares the fewest failure domains with the remaining voters; ties go to the node
@@ -234,7 +236,7 @@ def _choose_target(
 
 def _no_target_refusal(
     source: str, gid: int, others: Sequence[str], nodes: Sequence[str], cluster: Observation
-) -> Refuse:
+) -> RejectChange:
     reasons = []
     for node in others:
         if node in nodes:
@@ -252,7 +254,7 @@ def _no_target_refusal(
     why = ", ".join(reasons) or "every other node already holds one"
     idle = [n for n in others if n not in nodes and cluster.states[n] is not NodeState.ACTIVE]
     uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""
-    return Refuse(
+    return RejectChange(
         f"no node can take the replica of {title(gid)} on {source}: {why}. To proceed, "
         f"{uncordon}add a node (`shardkv init --join`), or drop the replica (`shardkv ctl "
         f"remove-replica {gid} {source} --few-copies`)"

@@ -23,25 +23,25 @@ from shardkv.admin.bootstrap import (
     Wait,
     next_step,
 )
-from shardkv.admin.replica_moves import BeginChange, MoveLeader, Refuse, ReplicaMoveStep
+from shardkv.admin.replica_moves import BeginChange, MoveLeader, RejectChange, ReplicaMoveStep
 from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT_2,
     HEALTH,
+    Ack,
     ChangeMembers,
     CreateGroup,
     CreateReplica,
-    Done,
-    FullBeat,
+    Empty,
+    FullHeartbeat,
     GroupCreated,
     HealthReport,
-    MembersChanging,
+    MemberChangeStarted,
     NodeStatus,
-    Nothing,
     Statuses,
-    Transfer,
+    TransferLeadership,
     leader_of,
 )
 from shardkv.util.text import quoted
@@ -133,7 +133,7 @@ class Operator:
         self._seen = dict(zip(self.nodes, answers, strict=True))
         return self._seen
 
-    async def fetch_heartbeats(self) -> dict[str, FullBeat]:
+    async def fetch_heartbeats(self) -> dict[str, FullHeartbeat]:
         """Fetch the location and free space of the nodes that responded to the last `observe`."""
         names = [name for name, status in self._seen.items() if status is not None]
         answers = await asyncio.gather(*[self._fetch_heartbeat(name) for name in names])
@@ -150,14 +150,14 @@ class Operator:
         nodes = report.nodes if report is not None else ()
         return frozenset(one.node for one in nodes if one.health == "dead" and one.node in silent)
 
-    async def _fetch_heartbeat(self, node: str) -> FullBeat | None:
+    async def _fetch_heartbeat(self, node: str) -> FullHeartbeat | None:
         return await try_call(
-            self._transport, self.nodes[node], BEAT_2, FullBeat, seconds=STATUS_SECONDS
+            self._transport, self.nodes[node], BEAT_2, FullHeartbeat, seconds=STATUS_SECONDS
         )
 
     async def _fetch_status(self, node: str, to: str) -> NodeStatus | None:
         try:
-            status = await self._call(to, admin.STATUS, Nothing(), NodeStatus, STATUS_SECONDS)
+            status = await self._call(to, admin.STATUS, Empty(), NodeStatus, STATUS_SECONDS)
         except (RpcError, admin.BadAdmin) as error:
             log.debug("no status from %s: %s", to, error)
             return None
@@ -235,7 +235,7 @@ class Operator:
             match step:
                 case Complete():
                     return
-                case Refuse(reason, busy):
+                case RejectChange(reason, busy):
                     raise ChangeAborted(reason) if busy else MembersRefused(reason)
                 case Wait(reason):
                     failure = reason
@@ -297,9 +297,9 @@ class Operator:
             case RemoveLearners(gid, leader, replicas):
                 await self._change_members(gid, leader, (), replicas, seen, learners=True)
             case MoveLeader(gid, leader, _, replica):
-                transfer = Transfer(gid, self._group_uuid(gid, seen), replica)
-                await self._call(self.nodes[leader], admin.TRANSFER, transfer, Done)
-            case Wait() | Complete() | Refuse():
+                transfer = TransferLeadership(gid, self._group_uuid(gid, seen), replica)
+                await self._call(self.nodes[leader], admin.TRANSFER, transfer, Ack)
+            case Wait() | Complete() | RejectChange():
                 pass
 
     async def _bootstrap_group(self, gid: int, node: str, seen: Statuses) -> None:
@@ -323,13 +323,15 @@ class Operator:
         known = [(node, status) for node in nodes if (status := seen[node]) is not None]
         add = tuple((node, status.peer) for node, status in known)
         change = ChangeMembers(gid, uuid, add, tuple(remove), int(learners))
-        added = await self._call(self.nodes[leader], admin.CHANGE_MEMBERS, change, MembersChanging)
+        added = await self._call(
+            self.nodes[leader], admin.CHANGE_MEMBERS, change, MemberChangeStarted
+        )
         creations = [
             self._call(
                 self.nodes[node],
                 admin.CREATE_REPLICA,
                 CreateReplica(gid, uuid, replica, status.boot),
-                Done,
+                Ack,
             )
             for (node, status), replica in zip(known, added.replicas, strict=True)
         ]

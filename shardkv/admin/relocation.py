@@ -30,7 +30,7 @@ from shardkv.admin.operator import (
 )
 from shardkv.admin.replica_moves import (
     MemberChange,
-    Refuse,
+    RejectChange,
     describe_change,
     describe_transfer,
     fragile_groups,
@@ -209,7 +209,7 @@ class Relocation:
         seen = await self._operator.observe()
         self._check_group(gid, seen)
         step = next_transfer(gid, node, seen)
-        if isinstance(step, Refuse):
+        if isinstance(step, RejectChange):
             raise MembersRefused(step.reason)
         if not isinstance(step, Complete):
             check_targets(self._directory, [node])
@@ -227,7 +227,7 @@ class Relocation:
         for change in changes:
             self._check_group(change.gid, seen)
             step = next_step(change, seen)
-            if isinstance(step, Refuse):
+            if isinstance(step, RejectChange):
                 raise ChangeAborted(step.reason) if step.busy else MembersRefused(step.reason)
             if not isinstance(step, Complete):
                 check_targets(self._directory, change.arriving)

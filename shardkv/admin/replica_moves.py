@@ -73,7 +73,7 @@ class MoveLeader(NamedTuple):
     replica: int  # the replica ID on `to`
 
 
-class Refuse(NamedTuple):
+class RejectChange(NamedTuple):
     """A rejection of the change in the current state. Nothing was changed.
 
     `busy` is true if another change takes precedence.
@@ -83,7 +83,9 @@ class Refuse(NamedTuple):
     busy: bool = False
 
 
-ReplicaMoveStep: TypeAlias = BeginChange | MoveLeader | RemoveLearners | Wait | Complete | Refuse
+ReplicaMoveStep: TypeAlias = (
+    BeginChange | MoveLeader | RemoveLearners | Wait | Complete | RejectChange
+)
 
 
 def next_step(change: MemberChange, seen: Statuses, avoid: Collection[str] = ()) -> ReplicaMoveStep:
@@ -120,7 +122,7 @@ def next_step(change: MemberChange, seen: Statuses, avoid: Collection[str] = ())
         if successor is not None:
             return MoveLeader(change.gid, leader, successor.node, successor.replica)
     if former := [node for node in missing if _has_superseded_replica(node, group, seen)]:
-        return Refuse(
+        return RejectChange(
             f"{former[0]} holds a stopped replica of a superseded group {change.gid}; run "
             f"`shardkv ctl retire {change.gid} {former[0]} --cluster ID` to delete the replica "
             "and its data"
@@ -141,9 +143,9 @@ def next_transfer(gid: int, node: str, seen: Statuses) -> ReplicaMoveStep:
     target = next((member for member in group.voters if member.node == node), None)
     if target is None:
         voters = ", ".join(sorted(member.node for member in group.voters))
-        return Refuse(f"node {node} is not a voter of {title(gid)}; the voters are {voters}")
+        return RejectChange(f"node {node} is not a voter of {title(gid)}; the voters are {voters}")
     if not _is_intact(target, group, seen):
-        return Refuse(f"node {node} is not running its replica of {title(gid)}")
+        return RejectChange(f"node {node} is not running its replica of {title(gid)}")
     if group.outgoing or group.promote or group.leaving:
         return Wait(f"group {gid} is changing its membership")
     return MoveLeader(gid, leader, node, target.replica)
@@ -154,8 +156,8 @@ def describe_transfer(gid: int, node: str, seen: Statuses) -> list[str]:
     match next_transfer(gid, node, seen):
         case MoveLeader(_, leader, to, _):
             return [f"{title(gid)}: transfer leadership from {leader} to {to}"]
-        case Refuse(reason) | Wait(reason) as step:
-            how = "refused" if isinstance(step, Refuse) else "wait"
+        case RejectChange(reason) | Wait(reason) as step:
+            how = "refused" if isinstance(step, RejectChange) else "wait"
             return [f"{title(gid)}: {how}: {reason}"]
         case _:
             return [f"{title(gid)}: nothing to do"]
@@ -227,7 +229,7 @@ def title(gid: int) -> str:
 def _leaderless_step(gid: int, seen: Statuses) -> ReplicaMoveStep:
     if gid in groups_of(seen) or None in seen.values():
         return Wait(f"group {gid} has no leader")
-    return Refuse(f"group {gid} does not exist")
+    return RejectChange(f"group {gid} does not exist")
 
 
 def _in_flight_step(
@@ -253,7 +255,7 @@ def _in_flight_step(
     if not is_requested:
         parts = [f"adding {node}" for node in sorted(arriving)]
         parts += [f"removing {node}" for node in sorted(departing)]
-        return Refuse(
+        return RejectChange(
             f"another membership change of {title(change.gid)} is in progress "
             f"({', '.join(parts)}); retry when it has finished",
             busy=True,
@@ -266,42 +268,44 @@ def _in_flight_step(
     return Wait("; ".join(_describe_catch_up(member, group, seen) for member in learners))
 
 
-def _refusal_for(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> Refuse | None:
+def _refusal_for(change: MemberChange, group: ReplicaStatus, seen: Statuses) -> RejectChange | None:
     """Return why the change must not start, or None if it may."""
     voters = {member.node for member in group.voters}
     member_nodes = voters | {member.node for member in group.learners}
     for node in (*change.arriving, *change.departing):
         if node not in seen and node not in member_nodes:
-            return Refuse(f"unknown node {node}")
+            return RejectChange(f"unknown node {node}")
     missing = _nodes_to_add(change, group, seen)
     leaving = {member.node for member in _voters_to_remove(change, group, seen)}
     if change.arriving and not missing and leaving:
         names = ", ".join(change.arriving)
-        return Refuse(
+        return RejectChange(
             f"{names} already holds a replica of {title(change.gid)}; choose another node"
         )
     if missing and change.departing and not member_nodes & set(change.departing):
         names = ", ".join(change.departing)
-        return Refuse(f"{names} has no replica of {title(change.gid)} to replace")
+        return RejectChange(f"{names} has no replica of {title(change.gid)} to replace")
     staying = [member for member in group.voters if member.node not in leaving]
     count = len(staying) + len(missing)
     if not missing and not leaving:
         return None
     if count < 1:
         only = ", ".join(sorted(leaving))
-        return Refuse(f"cannot remove the last replica of {title(change.gid)}, which is on {only}")
+        return RejectChange(
+            f"cannot remove the last replica of {title(change.gid)}, which is on {only}"
+        )
     if count > VOTERS_MAX:
-        return Refuse(
+        return RejectChange(
             f"{title(change.gid)} would have {count} replicas, but the limit is {VOTERS_MAX}"
         )
     alive = sum(_is_intact(member, group, seen) for member in staying)
     reason = quorum_risk(count, alive + len(missing))  # New voters catch up before they count.
     if reason:
         dead = [member.node for member in staying if not _is_intact(member, group, seen)]
-        return Refuse(f"{title(change.gid)}: {reason}; bring {', '.join(dead)} back first")
+        return RejectChange(f"{title(change.gid)}: {reason}; bring {', '.join(dead)} back first")
     risk = too_few_voters_warning(count, len(seen)) if count < len(group.voters) else ""
     if risk and not change.few_copies:
-        return Refuse(
+        return RejectChange(
             f"{title(change.gid)} would be under-replicated: {risk}. Use `shardkv ctl replace` "
             "to move the replica instead, or pass --few-copies to remove it anyway"
         )
@@ -412,7 +416,7 @@ def describe_change(change: MemberChange, seen: Statuses) -> list[str]:
     match step:
         case Complete():
             return [f"{name}: nothing to do"]
-        case Refuse(reason):
+        case RejectChange(reason):
             return [f"{name}: refused: {reason}"]
         case Wait(reason):
             return [f"{name}: wait: {reason}"]

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
-from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_health_wait, title
+from shardkv.admin.replica_moves import RejectChange, groups_of, groups_on, next_health_wait, title
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import Statuses, leader_of
 
@@ -47,7 +47,7 @@ class Observation(NamedTuple):
     """For each responding node, the number of keys with undelivered hinted writes."""
 
 
-def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
+def check_removal(target: StatefulSet, found: Observation) -> RejectChange | None:
     """Reject a rollout that would leave a replica or a hinted write without a pod."""
     removed = target.removed_nodes(found.seen)
     held = {node: what for node in removed if (what := _describe_held_data(node, found))}
@@ -55,7 +55,7 @@ def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
         return None
     needed = (target.ordinal(list(held)[-1]) or 0) + 1
     listed = "; ".join(f"{node} has {what}" for node, what in held.items())
-    return Refuse(
+    return RejectChange(
         f"refusing to run with {target.pods} pods: {listed}. Keep at least {needed} pods "
         f"(replicaCount={needed}). To shrink the cluster, first run `shardkv ctl drain "
         f"{' '.join(removed)}`"

@@ -14,7 +14,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import record_backup_command
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.protocol.admin import BadAdmin, Nothing, rpc_handler
+from shardkv.protocol.admin import BadAdmin, Empty, rpc_handler
 from shardkv.protocol.backup import DONE, POINT_DONE
 
 RECORD_SECONDS: Final = 5.0
@@ -26,16 +26,16 @@ def serve_completions(
 ) -> None:
     """Register the handlers of `backup.done` and `backup.point_done`."""
 
-    async def done(is_point: bool, _: Nothing) -> Nothing:
+    async def done(is_point: bool, _: Empty) -> Empty:
         command = partial(record_backup_command, seconds=int(wall_clock()), is_point=is_point)
         try:
             await controller.update_metadata(command, RECORD_SECONDS)
         except ShardCtrlerError as error:
             raise Refused("UNAVAILABLE", str(error)) from None
-        return Nothing()
+        return Empty()
 
-    transport.serve(DONE, rpc_handler(Nothing, partial(done, False)))
-    transport.serve(POINT_DONE, rpc_handler(Nothing, partial(done, True)))
+    transport.serve(DONE, rpc_handler(Empty, partial(done, False)))
+    transport.serve(POINT_DONE, rpc_handler(Empty, partial(done, True)))
 
 
 async def report_completion(transport: Transport, nodes: Iterable[str], method: str = DONE) -> str:
@@ -43,7 +43,7 @@ async def report_completion(transport: Transport, nodes: Iterable[str], method: 
     why = ""
     for address in nodes:
         try:
-            await call_node(transport, address, method, Nothing, seconds=RECORD_SECONDS + 1)
+            await call_node(transport, address, method, Empty, seconds=RECORD_SECONDS + 1)
         except (RpcError, BadAdmin) as error:
             if not (isinstance(error, Refused) and error.code == "UNIMPLEMENTED"):
                 why = with_address(address, error)

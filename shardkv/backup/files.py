@@ -275,7 +275,7 @@ def read_manifest(directory: Path) -> Manifest:
 
     Raises:
         BackupDamaged: The manifest is missing or damaged.
-        BackupNewer: The manifest has a newer format.
+        UnknownBackupFormat: The manifest has a newer format.
     """
     if not file_checks.is_dir(directory):
         raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")

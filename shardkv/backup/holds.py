@@ -44,7 +44,7 @@ class LocalGroup(NamedTuple):
     rsm: ReplicatedStateMachine
 
 
-class Holds:
+class HoldService:
     """The handler of `backup.hold` and `backup.release`.
 
     Args:

@@ -28,7 +28,7 @@ _HEX_32: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _HEX_64: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
-class BackupNewer(BackupDamaged):
+class UnknownBackupFormat(BackupDamaged):
     """The backup has a format that this version does not know."""
 
 
@@ -93,7 +93,7 @@ def decode(data: bytes) -> Manifest:
     """Parse a manifest.
 
     Raises:
-        BackupNewer: The manifest has a format that this version does not support.
+        UnknownBackupFormat: The manifest has a format that this version does not support.
         BackupDamaged: The hash does not match, or a field is invalid.
     """
     head, newline, body = data.partition(b"\n")
@@ -103,7 +103,7 @@ def decode(data: bytes) -> Manifest:
             "the manifest does not belong to a shardkv backup, or its header is damaged"
         )
     if int(words[1][:9]) != FORMAT:
-        raise BackupNewer(
+        raise UnknownBackupFormat(
             f"the backup has format {int(words[1][:9])}, but this version reads format "
             f"{FORMAT}; use the version that wrote it"
         )

@@ -29,7 +29,7 @@ from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import CONTROLLER, NO_GROUP
 from shardkv.backup.cluster import ClusterAccess, Survey, TryAgain
-from shardkv.backup.settling import Unsettled, find_holders
+from shardkv.backup.settling import InconsistentShard, find_holders
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus
 from shardkv.protocol.backup import (
     HOLD,
@@ -206,7 +206,7 @@ async def _ask_leaders(
 def _check_shards(survey: Survey, positions: Mapping[GroupId, Position]) -> None:
     try:
         find_holders(survey.view.config, {gid: one.shards for gid, one in positions.items()})
-    except Unsettled as error:
+    except InconsistentShard as error:
         raise TryAgain(str(error)) from None
 
 

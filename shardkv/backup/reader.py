@@ -16,9 +16,9 @@ from shardkv.client.recipes.files import Files
 from shardkv.client.stores import RecipeStore
 from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
-from shardkv.protocol.internal_keys import Verdict, verdict_on
+from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import TtlResult
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import is_head_of
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import Phase
@@ -33,7 +33,7 @@ from shardkv.statemachine.rows import (
     record_shard,
 )
 from shardkv.statemachine.ttl import TtlTable
-from shardkv.types import ABSENT, Living, Row
+from shardkv.types import ABSENT, Row, RowWithTtl
 
 SEGMENTS_PROBED: Final = 4
 """How many rows below a possible home are examined, as in `shardkv/client/user_keys.py`."""
@@ -53,7 +53,7 @@ class _Shard(NamedTuple):
         entry = self.ttls.lookup(self.rows, key, version) if self.ttls.has_clock else None
         return None if entry is None else max(entry.due - self.ttls.time, 0)
 
-    def scan(self, prefix: bytes) -> Iterator[Listed]:
+    def scan(self, prefix: bytes) -> Iterator[ListEntry]:
         """Yield the keys with this prefix. Those of file chunks appear only if it names them."""
         data = self.prefix + DATA
         bounds = [data + prefix, self.prefix + after_prefix(DATA + prefix)]
@@ -62,7 +62,7 @@ class _Shard(NamedTuple):
         for lo, hi in zip(bounds[::2], bounds[1::2], strict=True):
             for row_key, row in self.rows.range(lo, hi):
                 key, (value, version) = row_key[DATA_KEY_BYTES:], decode_row(row_key, row)
-                kind = PermanentRow if self.ttl_ms(key, version) is None else Listed
+                kind = PermanentRow if self.ttl_ms(key, version) is None else ListEntry
                 yield kind(key, version, value)
 
 
@@ -104,7 +104,7 @@ class BackupReader:
     def _shard(self, key: bytes) -> _Shard:
         return self._shards[self._shard_of(key)]
 
-    def _scan(self, prefix: bytes) -> Iterator[Listed]:
+    def _scan(self, prefix: bytes) -> Iterator[ListEntry]:
         return heapq.merge(*[shard.scan(prefix) for shard in self._shards.values()])
 
     async def read_row(self, key: bytes, timeout: float | None = None) -> Row:
@@ -122,32 +122,32 @@ class BackupReader:
         version = self._shard(key).get(key).version
         return TtlResult(version, self._shard(key).ttl_ms(key, version))
 
-    async def get_with_ttl(self, key: bytes) -> Living:
+    async def get_with_ttl(self, key: bytes) -> RowWithTtl:
         value, version = self._shard(key).get(key)
         ms = self._shard(key).ttl_ms(key, version)
-        return Living(value, version, None if ms is None else ms / 1000)
+        return RowWithTtl(value, version, None if ms is None else ms / 1000)
 
-    async def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]:
+    async def list_for_export(self, prefix: bytes) -> AsyncIterator[ListEntry]:
         for row in self._scan(prefix):
             yield row
 
-    async def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[Listed]:
+    async def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[ListEntry]:
         """Yield the keys with this prefix, except internal rows."""
         for key, version, value in self._scan(prefix):
             if not await self.is_internal(key, value or b""):
-                yield Listed(key, version, value if values else None)
+                yield ListEntry(key, version, value if values else None)
 
     async def is_internal(self, key: bytes, value: bytes) -> bool:
         verdict = verdict_on(key, value)
-        if verdict is Verdict.UNDECIDED:
+        if verdict is RowKind.UNDECIDED:
             verdict = verdict_on(key, value, (await self.get_ttl(key)).left_ms is not None)
-        if verdict is not Verdict.UNDECIDED:
-            return verdict is Verdict.INTERNAL
+        if verdict is not RowKind.UNDECIDED:
+            return verdict is RowKind.INTERNAL
         # The key has the form of a home. Only a head or a segment proves that it is one.
         if value and is_head_of(self._shard(value).get(value).value, key):
             return True
         below = islice(self._scan(key + b"/"), SEGMENTS_PROBED)
-        return any(verdict_on(row.key, row.value) is Verdict.INTERNAL for row in below)
+        return any(verdict_on(row.key, row.value) is RowKind.INTERNAL for row in below)
 
 
 def _served_shards(rows: Reader) -> Iterator[tuple[int, _Shard]]:

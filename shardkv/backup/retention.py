@@ -42,7 +42,7 @@ LISTED_MAX: Final = 10
 _NAME: Final = re.compile(rf"shardkv-\d{{8}}T\d{{6}}Z({re.escape(DELETING)})?", re.ASCII)
 
 
-class Pruned(NamedTuple):
+class PruneResult(NamedTuple):
     """The outcome of `prune`."""
 
     removed: list[str]
@@ -113,7 +113,7 @@ def check_single_backup(directory: Path) -> None:
         )
 
 
-def prune(newest: Path, keep: int) -> Pruned:
+def prune(newest: Path, keep: int) -> PruneResult:
     """Delete the oldest backups beside `newest` until `keep` intact ones remain, including it.
 
     `newest` is always kept. A backup with a later name was made before it, so a clock was wrong and
@@ -122,7 +122,7 @@ def prune(newest: Path, keep: int) -> Pruned:
     Raises:
         BackupDamaged: `newest` is not an intact backup. Nothing was deleted.
     """
-    outcome, kept = Pruned([], [], []), 1
+    outcome, kept = PruneResult([], [], []), 1
     try:
         own = files.read_manifest(newest)
         _check_contents(newest, own)

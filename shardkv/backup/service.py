@@ -23,8 +23,8 @@ from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
 from raft.types import GroupId, Index
-from shardkv.backup.holds import Holds, LocalGroup, barrier_timeout
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.backup.holds import HoldService, LocalGroup, barrier_timeout
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
@@ -106,7 +106,7 @@ class BackupService:
         self._groups = groups
         self._rng = rng
         self._streams: dict[int, _Stream] = {}
-        self._holds = Holds(self._find)
+        self._holds = HoldService(self._find)
 
     @property
     def streams(self) -> int:
@@ -219,7 +219,7 @@ class BackupService:
         reply: bytes = msgpack.packb((replica.applied, msgpack.packb(entries)))
         return reply
 
-    async def _handle_retain(self, request: RetainLogs) -> Nothing:
+    async def _handle_retain(self, request: RetainLogs) -> Empty:
         uuids = {record.gid: record.uuid for record in self._host.records()}
         positions = {
             GroupId(gid): Index(index)
@@ -227,7 +227,7 @@ class BackupService:
             if uuids.get(GroupId(gid)) == uuid
         }
         self._host.log_retention.retain(request.reader, positions)
-        return Nothing()
+        return Empty()
 
     def _release_stream(self, number: int) -> None:
         stream = self._streams.pop(number, None)

@@ -46,7 +46,7 @@ GENERATION: Final = Generation(1)
 ALL_ROWS: Final = (b"", b"\xff")
 
 
-class Unsettled(BackupDamaged):
+class InconsistentShard(BackupDamaged):
     """The groups do not have exactly one current copy of a shard."""
 
 
@@ -56,7 +56,7 @@ def find_holders(
     """Return the group that has the current copy of each shard, or [] if there are no groups.
 
     Raises:
-        Unsettled: A shard has no such group among `states`, or several.
+        InconsistentShard: A shard has no such group among `states`, or several.
     """
     by_shard: list[dict[int, ShardState]] = [{} for _ in config.shards if config.groups]
     for gid, shards in states.items():
@@ -71,7 +71,7 @@ def find_holders(
         ]
         if len(current) != 1:
             found = f"groups {current} each have" if current else "no responding group has"
-            raise Unsettled(f"{found} a current copy of shard {shard}")
+            raise InconsistentShard(f"{found} a current copy of shard {shard}")
         holders.append(GroupId(current[0]))
     return holders
 
@@ -85,7 +85,7 @@ def settle(config: ShardConfig, groups: Mapping[GroupId, Reader]) -> dict[GroupI
     """Return the settled rows of each group in `config`. They are read from `groups` on demand.
 
     Raises:
-        Unsettled: See `find_holders`.
+        InconsistentShard: See `find_holders`.
     """
     records = {
         gid: {record_shard(key): decode_record(key, row) for key, row in rows.range(*RECORDS)}

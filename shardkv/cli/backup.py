@@ -217,7 +217,7 @@ def _back_up_once(
 
 async def _take_backup(
     request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
-) -> tuple[Manifest, retention.Pruned | None]:
+) -> tuple[Manifest, retention.PruneResult | None]:
     async with connect_controller(request, "backup") as (client, conn):
         conn.require_backup_permission()
         for line in await backup_warnings(conn):
@@ -257,7 +257,7 @@ def _yield_cpu_to_nodes() -> None:
     os.nice(NICENESS)
 
 
-async def _prune(newest: Path, keep: int) -> retention.Pruned:
+async def _prune(newest: Path, keep: int) -> retention.PruneResult:
     pruned = await asyncio.to_thread(retention.prune, newest, keep)
     for line in (*pruned.skipped, *pruned.failed):
         report(line)
@@ -275,7 +275,10 @@ async def _report_bytes_read(creator: BackupCreator) -> None:
 
 
 def _print_summary(
-    request: Request, directory: Path, manifest: Manifest, pruned: retention.Pruned | None = None
+    request: Request,
+    directory: Path,
+    manifest: Manifest,
+    pruned: retention.PruneResult | None = None,
 ) -> None:
     total = sum(group.bytes for group in manifest.groups)
     keys = sum(group.keys for group in manifest.groups)

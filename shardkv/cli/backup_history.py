@@ -234,7 +234,7 @@ def verify(request: Request, place: str) -> None:
     """Run `backup verify` on a history."""
     target, history = _open_history(place)
 
-    async def work() -> list[replay.Verified]:
+    async def work() -> list[replay.SeriesVerification]:
         results = []
         async for one in replay.verify(target, history, _scratch_database):
             results.append(one)

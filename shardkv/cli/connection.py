@@ -47,7 +47,7 @@ class ClusterConnection:
     """The authenticated user, or None if the caller acts as a node or its identity is unknown."""
 
     def require_operator(self) -> None:
-        """Raise `NotAllowed` early if the user is not an operator.
+        """Raise `PermissionDenied` early if the user is not an operator.
 
         The nodes enforce permissions regardless, but a rejection in the middle of an operation
         would look like a node failure.
@@ -62,7 +62,7 @@ class ClusterConnection:
             raise denial_error(identity.name, "back up this cluster")
 
     async def survey(self) -> Survey:
-        """Query the status of every node once. Raises NotAllowed; see `check_authenticated`."""
+        """Query the status of every node once. Raises the errors of `check_authenticated`."""
         found = await self._survey()
         if not any(found.seen.values()):
             check_authenticated(found.silent.values())
@@ -80,7 +80,7 @@ def check_authenticated(answers: Iterable[object]) -> None:
     """Distinguish an authorization failure from an outage when no node reported its status.
 
     Raises:
-        NotAllowed: The caller's permissions were revoked after it connected.
+        PermissionDenied: The caller's permissions were revoked after it connected.
     """
     for reply in answers:
         if isinstance(reply, Refused) and (error := from_rpc_refusal(reply)) is not None:

@@ -67,7 +67,7 @@ class Explanation(NamedTuple):
     lines: tuple[str, ...]
 
 
-class NoSuchThing(Exception):
+class TargetNotFound(Exception):
     """The shard, group or node does not exist. The message lists the valid ones."""
 
 
@@ -117,7 +117,7 @@ class Explainer:
         """Explain a target.
 
         Raises:
-            NoSuchThing: The target does not exist.
+            TargetNotFound: The target does not exist.
         """
         match target.kind:
             case "shard":
@@ -135,7 +135,7 @@ class Explainer:
         """Explain the shard that owns a key, without checking whether the key exists."""
         key = os.fsencode(target.name)  # the same encoding that `put` uses
         if not key:
-            raise NoSuchThing("the key must not be empty; use key:NAME")
+            raise TargetNotFound("the key must not be empty; use key:NAME")
         shard = SlotRouting(self._nshards())(key)
         found = self._explain_shard(Target("shard", str(shard)))
         return found._replace(lines=(f"the key {quoted(key)} belongs to this shard", *found.lines))
@@ -146,7 +146,9 @@ class Explainer:
             return len(self._config.shards)
         known = next((status.nshards for status in self._seen.values() if status is not None), 0)
         if not known:
-            raise NoSuchThing("cannot determine the number of shards because no node is responding")
+            raise TargetNotFound(
+                "cannot determine the number of shards because no node is responding"
+            )
         return known
 
     def _explain_shard(self, target: Target) -> Explanation:
@@ -154,7 +156,7 @@ class Explainer:
         if config is None:
             return self._explain_without_config(target)
         if shard >= len(config.shards):
-            raise NoSuchThing(
+            raise TargetNotFound(
                 f"shard {shard} does not exist; valid shards are 0 to {len(config.shards) - 1}"
             )
         gid, holder = config.shards[shard], config.holder(ShardId(shard))
@@ -236,7 +238,7 @@ class Explainer:
         gid = target.number
         holders = [node for node, status in self._seen.items() if status and status.replica(gid)]
         if gid not in self._gids():
-            raise NoSuchThing(
+            raise TargetNotFound(
                 f"group {gid} does not exist; known groups: {', '.join(map(str, self._gids()))}"
             )
         found = leader_of(gid, self._seen)
@@ -328,7 +330,7 @@ class Explainer:
         status, health = self._seen.get(node), self._health.get(node)
         if node not in self._seen and health is None:
             known = ", ".join(self._seen) or "none"
-            raise NoSuchThing(
+            raise TargetNotFound(
                 f"unknown node {quoted(node)}; known nodes: {known}. To explain a key, use key:NAME"
             )
         member_of = [gid for gid in self._gids() if node in self._members(gid)]
@@ -545,7 +547,7 @@ def explain(request: Request, target: str) -> None:
 
     try:
         found = run(work())
-    except NoSuchThing as error:
+    except TargetNotFound as error:
         raise refused(str(error)) from error
     if request.as_json:
         print_json(_explanation_json(found))

@@ -45,7 +45,7 @@ from shardkv.interchange.rows import ExportResult
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.limits import MIB
 from shardkv.protocol.files import is_head
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream, open_output
 from shardkv.util.text import quoted, shown, text_fields
 
@@ -97,7 +97,7 @@ class ExportWriter:
         )
         return self
 
-    def add(self, row: Listed, ttl: float | None = None) -> None:
+    def add(self, row: ListEntry, ttl: float | None = None) -> None:
         """Write a key, its value and its remaining TTL in seconds."""
         assert row.value is not None, "exported rows must include values"
         fields = text_fields("key", row.key) | text_fields("value", row.value)
@@ -391,7 +391,7 @@ async def _export(
 
 async def write_rows(
     store: "FileSource",
-    rows: AsyncIterator[Listed],
+    rows: AsyncIterator[ListEntry],
     writer: ExportWriter,
     *,
     keep_ttl: bool,
@@ -404,7 +404,7 @@ async def write_rows(
 
     selection, segments = ExportFilter(store, keep_ttl=keep_ttl), SegmentExporter(store)
 
-    async def add(row: Listed, ttl: float | None) -> None:
+    async def add(row: ListEntry, ttl: float | None) -> None:
         if is_head(row.value):
             if ttl is None:
                 await _add_file(store, row.key, writer)
@@ -440,10 +440,10 @@ async def write_rows(
     return ExportResult(writer.rows, writer.bytes, selection.skipped_ttl, 0), selection.omitted()
 
 
-async def _read_row(store: "FileSource", key: bytes) -> AsyncIterator[Listed]:
+async def _read_row(store: "FileSource", key: bytes) -> AsyncIterator[ListEntry]:
     value, version = await store._internals.read_row(key)
     if value is not None:
-        yield Listed(key, version, value)
+        yield ListEntry(key, version, value)
 
 
 async def _add_file(store: "FileSource", key: bytes, writer: "ExportWriter") -> None:

@@ -19,8 +19,8 @@ from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailab
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.protocol.lists import Listed
-from shardkv.transactions import Checked, Done, Written
+from shardkv.protocol.lists import ListEntry
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.transactions import Version as VersionCheck
 from shardkv.types import Append, BatchOperation, Delete, Keep, Version
 from shardkv.util.text import quoted, shown, unescaped
@@ -163,7 +163,7 @@ class FencedClerk:
         """Delete listed keys in transactions, because the servers' range delete has no fence."""
         deleted = 0
 
-        async def delete(rows: Sequence[Listed]) -> None:
+        async def delete(rows: Sequence[ListEntry]) -> None:
             nonlocal deleted
             await self._fenced.txn((), [Delete(row.key) for row in rows], timeout=timeout)
             deleted += len(rows)
@@ -236,7 +236,7 @@ class FencedClerk:
     def files(self) -> "Files":
         return self._fenced.files
 
-    async def txn(self, checks: Iterable[Checked], writes: Iterable[Written] = ()) -> Done:
+    async def txn(self, checks: Iterable[TxnCheck], writes: Iterable[TxnWrite] = ()) -> TxnResult:
         return await self._fenced.txn(checks, writes)
 
 

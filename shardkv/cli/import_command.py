@@ -29,7 +29,7 @@ from shardkv.cli.file_transfer import (
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.errors import InvalidArgument, KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
+from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.interchange.native import (
     ExpiringRow,
     FilePart,
@@ -366,7 +366,7 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
     except ShardKVError as error:
         failure = report_for(error)
         message = f"import incomplete: {written()}: {failure.message}"
-        if isinstance(error, NotAllowed):  # Retrying would not help.
+        if isinstance(error, PermissionDenied):  # Retrying would not help.
             raise Failure(failure.status, message, failure.code) from error
         raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error
 

@@ -36,7 +36,7 @@ from shardkv.cli.request import (
     run_write,
 )
 from shardkv.consistency import allows_hinted_write
-from shardkv.errors import NotAllowed, ShardKVError, ValueTooLong
+from shardkv.errors import PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -45,8 +45,8 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.commands import check_key
-from shardkv.protocol.lists import Listed
-from shardkv.types import KEEP, Keep, Living, Row
+from shardkv.protocol.lists import ListEntry
+from shardkv.types import KEEP, Keep, Row, RowWithTtl
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ def get(
         _print_with_siblings(request, name, _shell_key(key, escaped))
         return
 
-    row: Row | Living
+    row: Row | RowWithTtl
     if shows_life:
         row = run_on_store(request, lambda kv: kv.get_with_ttl(name))
     else:
@@ -264,10 +264,10 @@ def get(
         raise absent
     if request.as_json:
         fields = text_fields("key", name) | text_fields("value", row.value)
-        ttl_info = {"ttl": row.remaining} if isinstance(row, Living) else {}
+        ttl_info = {"ttl": row.remaining} if isinstance(row, RowWithTtl) else {}
         print_json({**fields, "version": row.version, **ttl_info})
         return
-    if isinstance(row, Living):
+    if isinstance(row, RowWithTtl):
         left = row.remaining
         click.echo("no TTL" if left is None else f"expires in {left:.1f} s", err=True)
     if not sys.stdout.isatty():
@@ -302,7 +302,7 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     from shardkv.client.siblings import read_siblings
 
     found = run_on_store(request, lambda kv: read_siblings(kv, name))
-    own = Listed(key=name, version=found.row.version, value=found.row.value)
+    own = ListEntry(key=name, version=found.row.version, value=found.row.value)
     if own.value is None and not found.copies:
         raise not_found(name)
     if request.as_json:
@@ -511,7 +511,7 @@ async def _delete_each(names: Sequence[bytes], delete: Callable[[bytes], Awaitab
     name, error = max(failed, key=lambda one: report_for(one[1]).status)
     end = report_for(error)
     message = f"deleted {len(done)} of {len(names)} keys; {quoted(name)}: {end.message}"
-    again = "" if isinstance(error, NotAllowed) else "run the command again"
+    again = "" if isinstance(error, PermissionDenied) else "run the command again"
     raise Failure(end.status, message, end.code, end.hint or again)
 
 
@@ -644,13 +644,13 @@ def list_(
         explain_empty("list", prefix, low, high)
 
 
-def _listed_fields(row: Listed, **flags: bool) -> dict[str, object]:
+def _listed_fields(row: ListEntry, **flags: bool) -> dict[str, object]:
     """Return the JSON fields of a row, followed by those of `flags` that are set."""
     set_flags = {name: True for name, is_set in flags.items() if is_set}
     return row_fields(row.key, row.version, row.value) | set_flags
 
 
-def _print_row(row: Listed, as_json: bool) -> None:
+def _print_row(row: ListEntry, as_json: bool) -> None:
     if as_json:
         sys.stdout.write(json.dumps(_listed_fields(row, is_prefix=row.is_prefix)) + "\n")
     else:

@@ -21,7 +21,7 @@ from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.cluster_file import replace_file
-from shardkv.errors import TokenExpired, Unavailable, WrongLogin
+from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources
 from shardkv.settings.secret_files import StdinSecret, path_of, read_stream
@@ -99,18 +99,18 @@ def login(request: Request, name: str | None) -> None:
 
 
 def _first_accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:
-    """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
+    """Return the first token that the cluster accepts, and its user. Raises InvalidCredentials."""
     clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
         try:
             identity = run(current_identity(request, Login(token, allow_cleartext=clear)))
         except TokenExpired:
             raise
-        except WrongLogin:
+        except InvalidCredentials:
             continue
         if identity.name == token.name:  # A cluster without authentication ignores a wrong secret.
             return token, identity
-    raise WrongLogin
+    raise InvalidCredentials
 
 
 @click.command(epilog="Example: shardkv logout")
@@ -139,7 +139,7 @@ def whoami(request: Request) -> None:
 
 
 async def current_identity(request: Request, login: Login | None = None) -> Identity:
-    """Return the caller's authenticated identity. Raises NotLoggedIn or Unavailable."""
+    """Return the caller's authenticated identity. Raises Unauthenticated or Unavailable."""
     async with connect_cluster(request, "whoami", login) as conn:
         identity = conn.identity or await fetch_identity(
             conn.transport, conn.addresses, request.timeout

@@ -34,7 +34,7 @@ from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
 from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.abandoned_shards import Losses
+from shardkv.recovery.abandoned_shards import ShardLosses
 from shardkv.recovery.assessment import (
     Assessment,
     RecoveryRefused,
@@ -43,7 +43,7 @@ from shardkv.recovery.assessment import (
 )
 from shardkv.recovery.controller_history import MissedChanges
 from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes
-from shardkv.recovery.recover_group import Recoverer, check_history
+from shardkv.recovery.recover_group import RecoveryProcedure, check_history
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -59,14 +59,14 @@ class RecoveryPreview(NamedTuple):
     assessment: Assessment
     outcomes: ShardOutcomes | None  # effect on the shards; data groups only
     missed: MissedChanges | None  # missing configurations; controller only
-    lost: Losses | None = None  # data lost if a data group has no survivor
+    lost: ShardLosses | None = None  # data lost if a data group has no survivor
 
 
 class ReachableCluster(NamedTuple):
     """The reachable part of a cluster."""
 
     client: ControllerClient
-    recoverer: Recoverer
+    recoverer: RecoveryProcedure
     procedure: AbandonProcedure
     nodes: dict[str, str]  # name -> client address
     view: View | None  # None if the controller is not responding
@@ -317,7 +317,7 @@ def abandon(
     stay with the group that still has their data. The GID can never be reused.
     """
 
-    async def work() -> tuple[int, Losses | None]:
+    async def work() -> tuple[int, ShardLosses | None]:
         deadline = asyncio.get_running_loop().time() + request.timeout
         async with _connect(request, cluster) as conn:
             number = await conn.procedure.was_abandoned(
@@ -443,7 +443,7 @@ async def _connect(
                 )
                 view = await client.newest(timeout=request.timeout)
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
-        recoverer = Recoverer(conn.transport, nodes, SystemRandom(), _report)
+        recoverer = RecoveryProcedure(conn.transport, nodes, SystemRandom(), _report)
         procedure = AbandonProcedure(conn.transport, nodes, _report)
         replicas = tuple(replica for found in offline_data for replica in found.replicas)
         yield ReachableCluster(client, recoverer, procedure, nodes, view, replicas)
@@ -481,7 +481,7 @@ async def _build_preview(conn: ReachableCluster, gid: int) -> RecoveryPreview:
     return RecoveryPreview(found, outcomes, await recoverer.missed_configs(found), lost)
 
 
-async def _abandon_losses(conn: ReachableCluster, gid: int) -> Losses | None:
+async def _abandon_losses(conn: ReachableCluster, gid: int) -> ShardLosses | None:
     """Return the losses from abandoning a group with no survivor, or None if they are unknown."""
     if conn.view is None or gid == CONTROLLER:
         return None
@@ -533,7 +533,7 @@ def _preview_as_json(planned: RecoveryPreview) -> dict[str, Any]:
     }
 
 
-def _describe_losses(gid: int, lost: Losses) -> list[str]:
+def _describe_losses(gid: int, lost: ShardLosses) -> list[str]:
     """Describe what is lost and what is kept when a group is abandoned."""
     from shardkv.cli.configuration import format_ranges
 
@@ -551,7 +551,7 @@ def _describe_losses(gid: int, lost: Losses) -> list[str]:
     return lines
 
 
-def _losses_as_json(lost: Losses) -> dict[str, Any]:
+def _losses_as_json(lost: ShardLosses) -> dict[str, Any]:
     return {
         "lost": list(lost.lost),
         "kept": {str(shard): holder for shard, holder in lost.kept},

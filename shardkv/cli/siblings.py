@@ -10,8 +10,8 @@ import click
 
 from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
-from shardkv.errors import NotAllowed, NotLoggedIn
-from shardkv.protocol.lists import Listed
+from shardkv.errors import PermissionDenied, Unauthenticated
+from shardkv.protocol.lists import ListEntry
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ async def with_siblings(
     prefix: bytes,
     values: bool,
     options: Mapping[str, Any],
-    listing: AsyncIterator[Listed] | None = None,
-) -> AsyncIterator[Listed]:
+    listing: AsyncIterator[ListEntry] | None = None,
+) -> AsyncIterator[ListEntry]:
     """Yield the keys with this prefix and then their siblings, or warn that those are missing.
 
     Args:
@@ -41,8 +41,8 @@ async def with_siblings(
         async for row in unlisted_siblings(store, prefix, values, **options):
             has_begun = True
             yield row
-    except NotAllowed as refusal:
-        if has_begun or isinstance(refusal, NotLoggedIn):
+    except PermissionDenied as refusal:
+        if has_begun or isinstance(refusal, Unauthenticated):
             raise  # The user has lost access, so the listing was cut short.
         if await _accepts_hinted_writes(request, prefix):
             click.echo(
@@ -58,7 +58,7 @@ async def warn_of_unlisted(store: "Clerk", prefix: bytes, options: ReadOptions) 
 
     try:
         count = sum([1 async for _ in unlisted_siblings(store, prefix, False, **options)])
-    except NotAllowed:
+    except PermissionDenied:
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:
         siblings = "1 sibling" if count == 1 else f"{count:,} siblings"

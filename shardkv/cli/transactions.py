@@ -35,8 +35,9 @@ from shardkv.errors import (
     ShardKVError,
 )
 from shardkv.limits import INTEGER_MAX
-from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
+from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
 from shardkv.types import Append, BatchOperation, Delete, Put
+from shardkv.util.error_codes import error_code
 from shardkv.util.text import quoted, text_fields
 
 if TYPE_CHECKING:
@@ -99,14 +100,14 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
 
     Exits with status 1 if a check fails, and 3 if the outcome is unknown.
     """
-    checks: list[Checked] = [
+    checks: list[TxnCheck] = [
         *[Version(key_bytes(key), version) for key, version in given["if_version"]],
         *[Value(key_bytes(key), value_bytes(value)) for key, value in given["if_value"]],
         *[AtLeast(key_bytes(key), number) for key, number in given["if_at_least"]],
         *[Version(key_bytes(key), 0) for key in given["if_absent"]],
         *[Version(key_bytes(key)) for key in given["if_there"]],
     ]
-    changes: list[Written] = [
+    changes: list[TxnWrite] = [
         *[Put(key_bytes(key), value_bytes(value)) for key, value in given["put"]],
         *[Append(key_bytes(key), value_bytes(value)) for key, value in given["append"]],
         *[Add(key_bytes(key), number) for key, number in given["add"]],
@@ -125,9 +126,12 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
 
 
 def _run_transaction(
-    request: Request, consistency: str | None, checks: Sequence[Checked], changes: Sequence[Written]
-) -> Done:
-    async def commit(store: "Clerk") -> Done:
+    request: Request,
+    consistency: str | None,
+    checks: Sequence[TxnCheck],
+    changes: Sequence[TxnWrite],
+) -> TxnResult:
+    async def commit(store: "Clerk") -> TxnResult:
         try:
             return await store.txn(checks, changes)
         except ShardKVError as error:
@@ -138,7 +142,7 @@ def _run_transaction(
 
 
 def _with_key_in_error(
-    error: ShardKVError, checks: Sequence[Checked], changes: Sequence[Written]
+    error: ShardKVError, checks: Sequence[TxnCheck], changes: Sequence[TxnWrite]
 ) -> Exception:
     """Add the affected key to an error's message."""
     if isinstance(error, CheckFailed):
@@ -209,14 +213,16 @@ def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
             sys.stdout.write(row_line(key, row.value))
 
 
-def _write_fields(write: Written, version: int | None, number: int | None = None) -> dict[str, Any]:
+def _write_fields(
+    write: TxnWrite, version: int | None, number: int | None = None
+) -> dict[str, Any]:
     """Convert a write and its result to JSON. `number` is the sum that an `Add` produced."""
     assert isinstance(write.key, bytes), "keys must already be encoded as bytes"
     fields = {"op": type(write).__name__.lower(), **text_fields("key", write.key)}
     return {**fields, "version": version} | ({} if number is None else {"number": number})
 
 
-def _format_write(write: Written, version: int | None, number: int | None = None) -> str:
+def _format_write(write: TxnWrite, version: int | None, number: int | None = None) -> str:
     line = f"{type(write).__name__.lower()} {quoted(write.key)}"
     line += "" if number is None else f"  {number}"
     return f"{line}  version {version}" if version else line
@@ -433,7 +439,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
                 "shard": part.shard,
                 "done": None if part.error and _is_unknown(part.error) else part.error is None,
                 "error": None if part.error is None else _format_error(part),
-                "code": None if part.error is None else type(part.error).__name__,
+                "code": None if part.error is None else error_code(type(part.error)),
                 "operations": [_write_fields(*each) for each in _operation_results(part)],
             }
             for part in parts

@@ -55,7 +55,7 @@ from shardkv.consistency import ALL, Consistency, allows_hinted_write, reading
 from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
 from shardkv.protocol.kv import BadFrame, Reply
-from shardkv.transactions import Add, Done
+from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, Row, Version
 
 if TYPE_CHECKING:
@@ -268,7 +268,7 @@ class CallingThread:
 
     def _transact(
         self, one: Write, session: object, once: IdempotencyKey | None, timeout: float | None
-    ) -> Done:
+    ) -> TxnResult:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
         pending.once, pending.read_session = once, check_session(session, self._cluster)
@@ -276,7 +276,7 @@ class CallingThread:
         engine = self._transaction_engines.get(kind)
         if engine is None:
             engine = self._transaction_engines[kind] = self._on_loop(self._engine_for, one)
-        done: Done = self._run(engine, pending, timeout)
+        done: TxnResult = self._run(engine, pending, timeout)
         return done
 
     # Running an operation

@@ -21,7 +21,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_monitor import LeaderMonitor, PollTarget
 from shardkv.coordination import Change
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
     REPLY_ROWS_MAX,
@@ -32,9 +32,9 @@ from shardkv.protocol.change_feed import (
     decode_feed_reply,
     encode_feed_request,
 )
-from shardkv.protocol.internal_keys import Verdict, verdict_on
+from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import Status
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 
 _KeyVersion: TypeAlias = tuple[ShardId, bytes, Version]
@@ -72,15 +72,15 @@ class FeedResponse:
         return self._versions
 
 
-def _as_seen_by_user(row: Listed, prefix: bytes) -> Listed:
+def _as_seen_by_user(row: ListEntry, prefix: bytes) -> ListEntry:
     """Make an internal row look absent, so that no watch reports it.
 
     An undecided row loses its value, so that the watch reads and classifies it.
     """
     verdict = verdict_on(row.key, row.value, prefix=prefix)
-    if verdict is Verdict.USER:
+    if verdict is RowKind.USER:
         return row
-    return Listed(row.key, Version(0) if verdict is Verdict.INTERNAL else row.version)
+    return ListEntry(row.key, Version(0) if verdict is RowKind.INTERNAL else row.version)
 
 
 def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:
@@ -93,7 +93,7 @@ def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:
     ((shards, status),) = reply.parts
     if not isinstance(status, CaughtUp):
         return None
-    return WatchPosition(shards, Mark(status.epoch, reply.applied))
+    return WatchPosition(shards, ShardPosition(status.epoch, reply.applied))
 
 
 Deliver = Callable[[FeedResponse], bool]

@@ -78,7 +78,7 @@ from shardkv.protocol.commands import (
     CheckKind,
     IdempotencyKey,
     Op,
-    Part,
+    Participant,
     check_batch,
     check_transaction,
 )
@@ -88,10 +88,10 @@ from shardkv.protocol.hinted_handoff import (
     original_of,
     sibling_prefix,
 )
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
-from shardkv.transactions import Add, Checked, Done, Written
-from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row, Version
+from shardkv.transactions import Add, TxnCheck, TxnResult, TxnWrite
+from shardkv.types import Append, BatchOperation, Delete, Keep, Put, Row, RowWithTtl, Version
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
@@ -736,7 +736,9 @@ class Clerk(metaclass=WithMovedMembers):
 
     # Hinted handoff and siblings
 
-    async def copies(self, key: bytes | str, *, timeout: float | None = None) -> Sequence[Listed]:
+    async def copies(
+        self, key: bytes | str, *, timeout: float | None = None
+    ) -> Sequence[ListEntry]:
         """Return the siblings of a key: hinted writes that conflicted with another write.
 
         Each sibling is stored under its own key until `merge` resolves it. A sibling whose
@@ -771,7 +773,7 @@ class Clerk(metaclass=WithMovedMembers):
         self,
         key: bytes | str,
         value: bytes | str | None,
-        copies: Iterable[Listed],
+        copies: Iterable[ListEntry],
         *,
         if_version: int | None = None,
         timeout: float | None = None,
@@ -803,12 +805,12 @@ class Clerk(metaclass=WithMovedMembers):
 
     async def txn(
         self,
-        checks: Iterable[Checked],
-        writes: Iterable[Written] = (),
+        checks: Iterable[TxnCheck],
+        writes: Iterable[TxnWrite] = (),
         *,
         session: ReadSession | None = None,
         timeout: float | None = None,
-    ) -> Done:
+    ) -> TxnResult:
         """Apply the writes atomically if all checks hold, and otherwise write nothing.
 
         A transaction may have up to 32,768 checks and writes, with 16 MiB of keys and values in
@@ -927,7 +929,7 @@ class Clerk(metaclass=WithMovedMembers):
             return {}
         # A snapshot is subject to a transaction's size limits.
         checks = tuple(Check(CheckKind.VERSION, name, None) for name in names.values())
-        check_transaction([Part(ShardId(0), checks, ())])
+        check_transaction([Participant(ShardId(0), checks, ())])
         read_locked = self._internals.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
@@ -996,7 +998,7 @@ class Clerk(metaclass=WithMovedMembers):
         max_age: float | None = None,
         session: ReadSession | None = None,
         timeout: float | None = None,
-    ) -> AsyncIterator[Listed]:
+    ) -> AsyncIterator[ListEntry]:
         """Iterate over the keys that start with `prefix`, in byte order across all shards.
 
         Use it as in `for row in kv.list("user/")`, or with `async for` on an asyncio client. Keys
@@ -1157,7 +1159,7 @@ class Clerk(metaclass=WithMovedMembers):
         ttl_result = await self._internals.get_ttl(key, timeout=timeout)
         return None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
 
-    async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Living:
+    async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> RowWithTtl:
         """Atomically read the value, version and remaining TTL of a key.
 
         The result is `(None, 0, None)` if the key does not exist. Like `remaining`, this never
@@ -1168,7 +1170,7 @@ class Clerk(metaclass=WithMovedMembers):
         if is_head(row.value):
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
-        return Living(row.value, row.version, left)
+        return RowWithTtl(row.value, row.version, left)
 
     get_living = get_with_ttl  # The older name.
 

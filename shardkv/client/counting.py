@@ -13,7 +13,7 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import ListOptions, Lists, PageFetcher, SortedRun
-from shardkv.protocol.lists import Listed, ListReply
+from shardkv.protocol.lists import ListEntry, ListReply
 from shardkv.protocol.ranges import COUNT_USER_KEYS, decode_user_count_reply
 
 
@@ -31,7 +31,7 @@ class _StepFetcher(PageFetcher):
     def __init__(self, network: Network, options: ListOptions) -> None:
         super().__init__(network, options)
         self.ordinary = 0
-        self.others: list[Listed] = []
+        self.others: list[ListEntry] = []
 
     def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
         reply = decode_user_count_reply(body)
@@ -48,7 +48,7 @@ class _StepFetcher(PageFetcher):
 
 async def survey(
     lists: Lists, options: ListOptions, keys: Sequence[bytes] = ()
-) -> AsyncIterator[tuple[int, list[Listed]]]:
+) -> AsyncIterator[tuple[int, list[ListEntry]]]:
     """Scan a range, and yield the `keys` and `others` of each round of `CountReply`.
 
     Args:

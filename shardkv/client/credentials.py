@@ -36,7 +36,7 @@ from shardkv.access.tokens import (
     password_variants,
 )
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.errors import InvalidArgument, NotLoggedIn
+from shardkv.errors import InvalidArgument, Unauthenticated
 from shardkv.protocol.access import WHO_AM_I, Identity
 from shardkv.settings import secret_files
 from shardkv.settings.env import carriage_return_hint
@@ -135,7 +135,7 @@ class Login:
         def provide(to: str) -> bytes:
             nonlocal credential
             if not self._can_send_to(to, tls):
-                raise to_rpc_refusal(NotLoggedIn(f"{to}: {_NOT_ENCRYPTED}"), _VERSION)
+                raise to_rpc_refusal(Unauthenticated(f"{to}: {_NOT_ENCRYPTED}"), _VERSION)
             if file is not None:
                 # The file is being replaced, and the old token may still be valid.
                 with suppress(ConfigError):
@@ -170,7 +170,7 @@ async def with_stored_spelling(
         )
         try:
             who = await fetch_identity(transport, addresses, seconds)
-        except NotLoggedIn:
+        except Unauthenticated:
             continue
         finally:
             await transport.close()
@@ -188,13 +188,13 @@ async def credential_for(
     """Return a function that gives the credential for each node, or None without a login.
 
     Raises:
-        NotLoggedIn: The cluster requires authentication, and the client has no credentials.
+        Unauthenticated: The cluster requires authentication, and the client has no credentials.
         ConfigError: The token file does not contain a valid token.
     """
     provider = await login.credential_provider(found, tls) if login is not None else None
     has_cert = tls is not None and bool(tls.current().certificate)
     if found.is_protected and not has_cert and (provider is None or not has_credential(provider)):
-        raise NotLoggedIn
+        raise Unauthenticated
     return provider
 
 
@@ -204,7 +204,7 @@ async def fetch_identity(
     """Return the identity as which the nodes authenticate this client, or None if none responds.
 
     Raises:
-        NotLoggedIn: The credentials are invalid.
+        Unauthenticated: The credentials are invalid.
     """
     with fork_safe():  # Only a client with a login needs it.
         from shardkv.protocol.admin import BadAdmin

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo, Dropped, fetch_cluster_info
+from labrpc.grpc.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
@@ -67,7 +67,9 @@ async def find_cluster(
                 if address not in failures or loop.time() < until:
                     failures[address] = str(error).removeprefix(f"{address} ")
                 is_permanent = isinstance(error, Refused) and error.code not in _TRANSIENT
-                may_retry = retry or (isinstance(error, Dropped) and loop.time() < full_until)
+                may_retry = retry or (
+                    isinstance(error, ConnectionDropped) and loop.time() < full_until
+                )
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer

@@ -5,7 +5,7 @@ from collections import Counter
 from shardkv.client.stores import RowClassifier
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import home_of_key, parse_head
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 
 
 class ExportFilter:
@@ -25,7 +25,7 @@ class ExportFilter:
         self._homes_with_head: set[bytes] = set()
         self._rows_by_home: Counter[bytes] = Counter()
 
-    async def admits(self, row: Listed, ttl: float | None) -> bool:
+    async def admits(self, row: ListEntry, ttl: float | None) -> bool:
         """Return whether to export a listed row."""
         key, value = row.key, row.value
         assert value is not None, "exported rows must include values"

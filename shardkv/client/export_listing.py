@@ -11,10 +11,10 @@ from shardkv.client.stores import ExportSource
 from shardkv.client.user_keys import ExportFetcher
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 
 
-async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[Listed]:
+async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[ListEntry]:
     """See `ClientInternals.list_for_export`."""
     pages = ExportFetcher(lists.network, options)
     shards = await lists.shards_of(pages, options.prefix)
@@ -25,14 +25,14 @@ async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[L
 
 async def unlisted_siblings(
     store: ExportSource, prefix: bytes, values: bool, **read_options: Any
-) -> AsyncIterator[Listed]:
+) -> AsyncIterator[ListEntry]:
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
 
     Args:
         read_options: The read options of `Clerk.list`.
 
     Raises:
-        NotAllowed: The user may not list them.
+        PermissionDenied: The user may not list them.
     """
     if not 0 < len(prefix) < KEY_BYTES_MAX:
         return

@@ -25,7 +25,7 @@ from shardkv.protocol.reads import (
     READ,
     KeyRead,
     ReadFrame,
-    Refusal,
+    ReadRejection,
     ServedRow,
     decode_read_reply,
     encode_read,
@@ -88,7 +88,7 @@ class FollowerReads:
             results = decode_read_reply(body).results
         except (RpcError, BadFrame):
             results = ()
-        if len(results) != 1 or isinstance(results[0], Refusal):
+        if len(results) != 1 or isinstance(results[0], ReadRejection):
             self.choices[link.gid] = _Choice(None, now + PAUSE_SECONDS)
             return None
         return results[0].row if isinstance(results[0], ServedRow) else None

@@ -29,7 +29,7 @@ from shardkv.client.own_writes import OwnWrite, OwnWrites
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from shardkv.protocol.admin import BadAdmin
-from shardkv.protocol.commands import Base
+from shardkv.protocol.commands import BaseVersion
 from shardkv.protocol.hinted_handoff import (
     HINT,
     HINT_2,
@@ -101,7 +101,7 @@ class HintNodes:
             Unavailable: The write was neither applied nor stored as a hint.
             OutcomeUnknown: No response arrived, or the node does not know the outcome.
             InvalidArgument: The node rejected the request as invalid.
-            NotAllowed: The user lacks permission.
+            PermissionDenied: The user lacks permission.
         """
         until, is_read = self._loop.time() + seconds, op is HintedOp.GET
         while not self._is_closed:
@@ -180,7 +180,7 @@ class HintNodes:
         reply = await self._call(to, HINT, request, seconds)
         if self._loop.time() > self._legacy_until:
             self._legacy_until = self._loop.time() + ASSUME_ALIVE_SECONDS
-        return reply._replace(base=Base(reply.version) if reply.version else own.base)
+        return reply._replace(base=BaseVersion(reply.version) if reply.version else own.base)
 
     async def _call(
         self, to: Address, method: str, request: HintedRequest, seconds: float

@@ -22,7 +22,7 @@ from shardkv.client.txn.transaction import (
     Write,
 )
 from shardkv.protocol.commands import (
-    Base,
+    BaseVersion,
     Op,
 )
 from shardkv.protocol.hinted_handoff import (
@@ -133,7 +133,11 @@ class HintedClient:
         own_writes = self.hint_nodes.own_writes  # The key may accept hinted writes.
         own = own_writes.begin_write(key)
         done: Version = await self._engine.run(pending, timeout)
-        base = Base(Version(0), done or own.base.position) if value is None else Base(done)
+        base = (
+            BaseVersion(Version(0), done or own.base.position)
+            if value is None
+            else BaseVersion(done)
+        )
         reply = HintedReply(HintedStatus.DONE, base.version, base=base)
         own_writes.record_ack(key, own.stamp, value, reply)
         return done

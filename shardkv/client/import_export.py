@@ -22,7 +22,7 @@ from shardkv.client.recipes.files import Files
 from shardkv.client.row_import import RowImporter
 from shardkv.client.stores import ExportSource, KeyStore
 from shardkv.client.txn.ttl_client import NO_TTL
-from shardkv.errors import InvalidArgument, NotAllowed, NotLoggedIn, ShardKVError
+from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
 from shardkv.file_errors import IsAFile
 from shardkv.interchange import native
 from shardkv.interchange.omissions import Omission, warnings_for
@@ -39,7 +39,7 @@ from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.limits import MIB
 from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import is_head
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.util.output_files import is_stream, open_output
 from shardkv.util.text import quoted, shown
 
@@ -80,7 +80,7 @@ class FileSource(ExportSource, Protocol):
 
 
 class RowToExport(NamedTuple):
-    listed: Listed
+    listed: ListEntry
     ttl: float | None
 
 
@@ -189,13 +189,15 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
     return batch
 
 
-async def with_ttls(store: ExportSource, rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
+async def with_ttls(
+    store: ExportSource, rows: AsyncIterator[ListEntry]
+) -> AsyncIterator[RowToExport]:
     """Add the remaining TTL to listed rows, and drop the keys that have expired since.
 
     A `PermanentRow` needs no request. The version of any other row is checked, because a key that
     expired after it was listed also has no TTL and would otherwise be exported as permanent.
     """
-    page: list[Listed] = []
+    page: list[ListEntry] = []
     size = 0
     async for row in rows:
         page.append(row)
@@ -208,8 +210,8 @@ async def with_ttls(store: ExportSource, rows: AsyncIterator[Listed]) -> AsyncIt
         yield current
 
 
-async def _current_rows(store: ExportSource, page: Sequence[Listed]) -> list[RowToExport]:
-    async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
+async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[RowToExport]:
+    async def current(row: ListEntry, is_reread: bool = False) -> RowToExport | None:
         key = row.key
         ttl_result = await store._internals.get_ttl(key)
         if ttl_result is NO_TTL or ttl_result.version == row.version:
@@ -223,9 +225,11 @@ async def _current_rows(store: ExportSource, page: Sequence[Listed]) -> list[Row
         if is_reread:
             with suppress(IsAFile):
                 value, version, ttl = await store.get_with_ttl(key)
-                return None if value is None else RowToExport(Listed(key, version, value), ttl)
+                return None if value is None else RowToExport(ListEntry(key, version, value), ttl)
         value, version = await store._internals.read_row(key)
-        return None if value is None else await current(Listed(key, version, value), is_reread=True)
+        return (
+            None if value is None else await current(ListEntry(key, version, value), is_reread=True)
+        )
 
     rereads = (current(row) for row in page if not isinstance(row, PermanentRow))
     checked = iter(await gather_all(rereads))
@@ -284,9 +288,9 @@ async def export_rows(
         try:
             async for _ in unlisted_siblings(store, prefix, False, **read_options):
                 selection.omit(Omission.SIBLINGS)
-        except NotLoggedIn:
+        except Unauthenticated:
             raise
-        except NotAllowed:
+        except PermissionDenied:
             pass  # The export needs no permission beyond its prefix.
         buffer += writer.end()
         await asyncio.to_thread(out.write, buffer)

@@ -49,7 +49,7 @@ from shardkv.consistency import (
     reading,
 )
 from shardkv.errors import (
-    NotAllowed,
+    PermissionDenied,
     ShardKVError,
     Unavailable,
 )
@@ -61,17 +61,17 @@ from shardkv.protocol.commands import (
     CheckKind,
     IdempotencyKey,
     Op,
-    Part,
+    Participant,
     check_transaction,
     needs_fine_grained_ttl,
 )
 from shardkv.protocol.hinted_handoff import (
     HintedWriteResult,
 )
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, RowWithTtl, TtlResult
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, TtlResult, TtlRow
+from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
-from shardkv.transactions import Checked, Done, Written
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import Keep, Row, Version
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ class ClientInternals:
         Raises:
             IncompatibleCluster: The nodes have been rejecting this client for some seconds.
         """
-        with suppress(NotAllowed):  # Only the client's own cluster checks its permissions.
+        with suppress(PermissionDenied):  # Only the client's own cluster checks its permissions.
             await self.engine.network.view(True, False)
 
     @property
@@ -208,7 +208,7 @@ class ClientInternals:
         row: Row = await self.engine.run(pending, timeout)
         return row
 
-    def start_get(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
+    def start_get(self, key: bytes) -> "asyncio.Future[TtlRow]":
         """Start a `get_with_ttl` that also accepts files, and return its future.
 
         Gateways use this to run many requests without a task for each.
@@ -252,7 +252,7 @@ class ClientInternals:
         *,
         consistency: Consistency | str = Consistency.LINEARIZABLE,
         max_age: float | None = None,
-    ) -> AsyncIterator[Listed]:
+    ) -> AsyncIterator[ListEntry]:
         """Like `list` with values, but yield a `PermanentRow` for a key known to have no TTL."""
         from shardkv.client.export_listing import list_for_export
 
@@ -261,7 +261,7 @@ class ClientInternals:
 
     async def list_stored(
         self, prefix: bytes = b"", *, limit: int | None = None, values: bool = False
-    ) -> AsyncIterator[Listed]:
+    ) -> AsyncIterator[ListEntry]:
         """Like `list`, but include internal rows other than those of files."""
         selection = select(prefix)
         options = self.lists.options(selection, _KEYS_ONLY._replace(values=values))
@@ -315,7 +315,7 @@ class ClientInternals:
         writes: tuple[Write, ...],
         session: ReadSession | None,
         timeout: float | None,
-    ) -> Awaitable[Done]:
+    ) -> Awaitable[TxnResult]:
         """Run a transaction whose checks and writes are already in their wire form."""
         pending = build_transaction(self._loop.create_future(), checks, writes)
         client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
@@ -325,10 +325,10 @@ class ClientInternals:
     async def txn_with_home(
         self,
         home: bytes,
-        checks: Sequence[Checked],
-        writes: Sequence[Written],
+        checks: Sequence[TxnCheck],
+        writes: Sequence[TxnWrite],
         timeout: float | None,
-    ) -> Done:
+    ) -> TxnResult:
         """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
         conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
@@ -473,7 +473,7 @@ class ClientInternals:
         timeout: float | None,
     ) -> Sequence[Version]:
         """Atomically apply writes, some of which set a TTL."""
-        check_transaction([Part(ShardId(0), (), writes)])
+        check_transaction([Participant(ShardId(0), (), writes)])
         client = self.ttl_client(needs_fine_grained_ttl(writes))
         session = check_session(session, self._cluster)
         done = await client.write(writes, idempotency_digest(once), session, timeout)

@@ -38,7 +38,7 @@ from shardkv.client.engine.group_calls import Network, Route, raise_if_final
 from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.selection import Selection
-from shardkv.consistency import Consistency, Reading, reading
+from shardkv.consistency import Consistency, ReadConsistency, reading
 from shardkv.errors import InvalidArgument, ShardKVError, TooStale, Unavailable
 from shardkv.limits import (
     FRAME_OPERATIONS_MAX,
@@ -53,7 +53,7 @@ from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
     LIST,
-    Listed,
+    ListEntry,
     ListFrame,
     ListReply,
     ShardCursor,
@@ -62,7 +62,7 @@ from shardkv.protocol.lists import (
     encode_list,
 )
 from shardkv.protocol.ranges import LIST_RANGE, Bounds, Descending, RangeFrame, encode_range
-from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, Refusal
+from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
@@ -91,7 +91,7 @@ class ListOptions(NamedTuple):
 
     prefix: bytes
     values: bool
-    reading: Reading
+    reading: ReadConsistency
     session: ReadSession | None
     timeout: float
     """Timeout in seconds for one round of page requests."""
@@ -327,7 +327,7 @@ class PageFetcher:
                 self._route.redirects.reset_hops(shard)
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
-            elif isinstance(part, Refusal):
+            elif isinstance(part, ReadRejection):
                 member_failed = member_failed or part.failure is not ReadFailureReason.REPLY_FULL
                 if part.failure is ReadFailureReason.TOO_OLD:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
@@ -364,7 +364,7 @@ class SortedRun:
     __slots__ = ("cursors", "low_watermark", "rows", "shards")
 
     def __init__(
-        self, rows: deque[Listed], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
+        self, rows: deque[ListEntry], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
     ) -> None:
         self.rows, self.shards, self.cursors = rows, shards, cursors
         self.low_watermark = len(rows) // 4
@@ -405,7 +405,7 @@ class Scan:
         self._order: type[bytes] = Descending if pages.bounds.reverse else bytes
         self._last: bytes | None = None  # The latest entry, in a listing with a delimiter.
 
-    async def chunks(self) -> AsyncIterator[list[Listed]]:
+    async def chunks(self) -> AsyncIterator[list[ListEntry]]:
         """Yield rows in key order, in chunks of as many as are known without another request.
 
         Raises:
@@ -418,7 +418,7 @@ class Scan:
                 await self._fetch(None if self._limit is None else self._limit - yielded)
             if not self._heads:
                 return
-            chunk: list[Listed] = []
+            chunk: list[ListEntry] = []
             while self._heads and not self._to_fetch:
                 if len(self._heads) == 1:  # There is nothing to merge with, so take the whole run.
                     number = self._heads.pop()[1]
@@ -439,7 +439,7 @@ class Scan:
             yielded += len(chunk)
             yield chunk
 
-    def _distinct(self, rows: list[Listed]) -> list[Listed]:
+    def _distinct(self, rows: list[ListEntry]) -> list[ListEntry]:
         """Drop the common prefixes that another group has already contributed."""
         distinct = []
         for row in rows:
@@ -477,7 +477,7 @@ async def scan_visible(
     prefix: bytes,
     after: bytes | None = None,
     limit: int | None = None,
-) -> AsyncIterator[Sequence[Listed]]:
+) -> AsyncIterator[Sequence[ListEntry]]:
     """Yield the rows of a `Scan`, skipping the hidden key range that holds file chunks.
 
     Only the first few hidden keys are read. They are returned if `prefix` selects them explicitly.
@@ -512,7 +512,7 @@ class ListPage(NamedTuple):
         token: The token to pass to `list_page` for the next page, or None if this is the last page.
     """
 
-    rows: tuple[Listed, ...]
+    rows: tuple[ListEntry, ...]
     token: str | None
 
 
@@ -550,7 +550,7 @@ class Lists:
 
     async def rows(
         self, selection: Selection, after: bytes | None, limit: int | None, arguments: ReadArguments
-    ) -> AsyncIterator[Listed]:
+    ) -> AsyncIterator[ListEntry]:
         """See `Clerk.list`."""
         prefix = selection.prefix
         _check_prefix(prefix)
@@ -564,13 +564,13 @@ class Lists:
 
     def chunks(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
-    ) -> AsyncIterator[Sequence[Listed]]:
+    ) -> AsyncIterator[Sequence[ListEntry]]:
         """Yield the entries of a listing. `UserLists` overrides this to drop internal rows."""
         return self.stored_chunks(selection, options, after, limit)
 
     async def stored_chunks(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
-    ) -> AsyncIterator[Sequence[Listed]]:
+    ) -> AsyncIterator[Sequence[ListEntry]]:
         """Yield the stored entries. They include all internal rows except those of files."""
         prefix = selection.prefix
         if selection.bounds == _WHOLE_PREFIX:
@@ -587,7 +587,7 @@ class Lists:
 
     async def _range(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
-    ) -> AsyncIterator[Sequence[Listed]]:
+    ) -> AsyncIterator[Sequence[ListEntry]]:
         """Yield the entries of a range, one segment after another."""
         last = None  # A common prefix may have keys in both segments.
         for bounds in selection.segments(after):
@@ -614,7 +614,7 @@ class Lists:
                 raise InvalidArgument("pass either token or after, not both")
             after = _decode_token(token, prefix, values, bounds)
         rows_max = min(limit, PAGE_ROWS_MAX)
-        rows: list[Listed] = []
+        rows: list[ListEntry] = []
         size = 0
         more = False
         # The extra row shows whether another page follows.

@@ -18,7 +18,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
-from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import HintedReply, HintedStatus
 from shardkv.types import Row, Version
 
@@ -33,15 +33,15 @@ Acknowledged = deque[tuple[bytes | None, Version, bool]]
 class OwnWrite(NamedTuple):
     """A client's last write to one key."""
 
-    base: Base = NO_BASE
+    base: BaseVersion = NO_BASE
     """The state in which the write left the key or, for a hinted write, the state it is based
     on.
     """
-    stamp: Stamp = NO_STAMP
+    stamp: WriteStamp = NO_STAMP
     row: Row | None = None
     """What a read of the write returns. None for an ordinary write, whose value is not stored."""
     is_hinted: bool = False
-    row_stamp: Stamp = NO_STAMP
+    row_stamp: WriteStamp = NO_STAMP
     """The stamp of the write in `row`. `stamp` is later if a write has started or failed since."""
 
 
@@ -61,7 +61,7 @@ class OwnWrites:
         while self._acknowledged:
             written, version, is_delete = self._acknowledged.popleft()
             assert written is not None, "a write has a key"
-            base = Base(Version(0), version) if is_delete else Base(version)
+            base = BaseVersion(Version(0), version) if is_delete else BaseVersion(version)
             before = self._writes.get(written, OwnWrite())
             self._set(written, OwnWrite(before.base.or_newer(base), before.stamp))
         return self._writes.get(key)
@@ -70,11 +70,13 @@ class OwnWrites:
         """Return the base and the stamp to send with the next write of a key."""
         last = self.last(key) or OwnWrite()
         writer = last.stamp.writer or self._rng.getrandbits(WRITER_BITS) + 1
-        own = last._replace(stamp=Stamp(writer, last.stamp.counter + 1))
+        own = last._replace(stamp=WriteStamp(writer, last.stamp.counter + 1))
         self._set(key, own)
         return own
 
-    def record_ack(self, key: bytes, stamp: Stamp, value: bytes | None, reply: HintedReply) -> None:
+    def record_ack(
+        self, key: bytes, stamp: WriteStamp, value: bytes | None, reply: HintedReply
+    ) -> None:
         """Record that a node applied or hinted a write, unless a later write has started."""
         last = self.last(key)
         if last is None or last.stamp == stamp:

@@ -43,7 +43,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.kv import Result
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.range_delete_codec import FORMAT, StepResult
 from shardkv.protocol.ranges import prefix_end
 from shardkv.transactions import Version
@@ -130,7 +130,7 @@ class RangeDeleteEngine(Operations):
     def _on_rejected(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(pending, StepPending):
             code = result.code if isinstance(result, Answer) else None
-            pending.is_too_early = code is Code.TOO_EARLY or code is Code.BAD_COMMAND
+            pending.is_too_early = code is Code.FEATURE_LEVEL_TOO_LOW or code is Code.BAD_COMMAND
             if pending.is_too_early and pending.is_probe:
                 self._fail(pending, _LevelTooLow())
                 return
@@ -257,10 +257,10 @@ class RangeDelete:
         result: tuple[StepResult, bool] = await self._engine.run(pending, self._timeout)
         return result
 
-    async def _delete_rows(self, rows: Sequence[Listed]) -> None:
+    async def _delete_rows(self, rows: Sequence[ListEntry]) -> None:
         before = self._deleted
 
-        async def delete(row: Listed) -> None:
+        async def delete(row: ListEntry) -> None:
             try:
                 existed = await delete_and_report(
                     self._store, row.key, self._session, self._timeout, row.version

@@ -29,18 +29,18 @@ from shardkv.client.selection import select
 from shardkv.client.stores import KeyStore
 from shardkv.client.user_keys import UserLists
 from shardkv.consistency import Consistency
-from shardkv.errors import CheckFailed, NotAllowed, VersionMismatch
+from shardkv.errors import CheckFailed, PermissionDenied, VersionMismatch
 from shardkv.interchange.redis_segments import parse_head
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.internal_keys import HOME, Verdict, form_of, verdict_on
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.internal_keys import HOME, RowKind, form_of, verdict_on
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import MARK, key_of_home
 from shardkv.transactions import Version
 from shardkv.types import Delete
 
 DELETES_AT_ONCE: Final = 128
 """Even with the longest keys, this many deletes fit in a fenced transaction."""
-DeleteRows = Callable[[Sequence[Listed]], Awaitable[object]]
+DeleteRows = Callable[[Sequence[ListEntry]], Awaitable[object]]
 """Deletes and counts up to `DELETES_AT_ONCE` users' keys."""
 
 
@@ -69,9 +69,9 @@ class RowDeleter:
         """Handle a row that a replica has left to the client."""
         value, version = await self._store._internals.read_row(key, self._timeout)
         if value is not None:
-            await self._delete_rows([Listed(key, version, value)])
+            await self._delete_rows([ListEntry(key, version, value)])
 
-    async def _delete_rows(self, rows: Sequence[Listed]) -> None:
+    async def _delete_rows(self, rows: Sequence[ListEntry]) -> None:
         users = await self._lists.without_internal(rows, self._options(self._keys.prefix))
         chosen = [row for row in users if self._keys.deletes(row.key)]
         for at in range(0, len(chosen), DELETES_AT_ONCE):
@@ -80,7 +80,7 @@ class RowDeleter:
         # A home in the range may be left from a head that was deleted or expired earlier.
         homes += [row.key for row in rows if form_of(row.key) is HOME and row not in users]
         for home in dict.fromkeys(homes):
-            with suppress(NotAllowed, CheckFailed, VersionMismatch):
+            with suppress(PermissionDenied, CheckFailed, VersionMismatch):
                 await self._remove_segments(home)
 
     async def _remove_segments(self, home: bytes) -> None:
@@ -94,7 +94,7 @@ class RowDeleter:
                 below, self._options(below.prefix), None, None
             )
             for row in rows
-            if verdict_on(row.key, row.value) is Verdict.INTERNAL
+            if verdict_on(row.key, row.value) is RowKind.INTERNAL
         ]
         if (unused := await self._unused_home(home)) is None:
             return

@@ -26,7 +26,7 @@ from shardkv.client.export_filter import collection_home
 from shardkv.client.recipes.files import Files
 from shardkv.client.stores import KeyStore
 from shardkv.errors import Unavailable, VersionMismatch
-from shardkv.file_errors import FileIsThere
+from shardkv.file_errors import FileExists
 from shardkv.interchange.native import FilePart, add_prefix
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import (
@@ -193,7 +193,7 @@ class RowImporter:
                 await out.write(part.data)
                 while await advance():
                     await out.write(part.data)
-        except FileIsThere:
+        except FileExists:
             while await advance():
                 pass
             return self._omit(Omission.EXISTING)

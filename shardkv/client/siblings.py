@@ -15,8 +15,8 @@ from shardkv.client.stores import KeyStore
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.lists import Listed
-from shardkv.transactions import Checked, Done, Written
+from shardkv.protocol.lists import ListEntry
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.transactions import Version as VersionCheck
 from shardkv.types import KEEP, Delete, Put, Row, Version
 from shardkv.util.text import quoted
@@ -30,14 +30,14 @@ class SiblingStore(Protocol):
 
     async def get_row(self, key: bytes, /, *, timeout: float | None) -> Row: ...
 
-    async def copies(self, key: bytes, /, *, timeout: float | None) -> Sequence[Listed]: ...
+    async def copies(self, key: bytes, /, *, timeout: float | None) -> Sequence[ListEntry]: ...
 
     async def merge(
         self,
         key: bytes,
         /,
         value: bytes | None,
-        copies: Iterable[Listed],
+        copies: Iterable[ListEntry],
         *,
         if_version: int | None,
         timeout: float | None,
@@ -48,7 +48,7 @@ class Siblings(NamedTuple):
     """A key's own value and its siblings."""
 
     row: Row
-    copies: Sequence[Listed]
+    copies: Sequence[ListEntry]
 
     @property
     def seen(self) -> str:
@@ -59,7 +59,7 @@ class Siblings(NamedTuple):
         return digest.hexdigest()
 
 
-class NotAllSeen(VersionMismatch):
+class SiblingsChanged(VersionMismatch):
     """The key or its siblings changed after the caller of a merge read them."""
 
     def __str__(self) -> str:
@@ -89,19 +89,19 @@ async def merge_seen(
         seen: The `Siblings.seen` digest that the caller read, or None to merge the current state.
 
     Raises:
-        NotAllSeen: The digest has changed. Nothing was written.
+        SiblingsChanged: The digest has changed. Nothing was written.
     """
     # Only checks the permission.
     await store.merge(key, None, (), if_version=None, timeout=timeout)
     found = await read_siblings(store, key, timeout)
     row = found.row
     if seen is not None and seen != found.seen:
-        raise NotAllSeen(row.version)
+        raise SiblingsChanged(row.version)
     batch = found.copies[:SIBLINGS_MAX]
     try:
         version = await store.merge(key, value, batch, if_version=row.version, timeout=timeout)
     except (CheckFailed, VersionMismatch):
-        raise NotAllSeen(row.version) from None
+        raise SiblingsChanged(row.version) from None
     count = len(batch)
     with suppress(CheckFailed):
         while batch := found.copies[count : count + SIBLINGS_MAX]:
@@ -111,10 +111,10 @@ async def merge_seen(
 
 
 async def merge(
-    txn: Callable[..., Awaitable[Done]],
+    txn: Callable[..., Awaitable[TxnResult]],
     key: bytes,
     value: bytes | str | None,
-    copies: Iterable[Listed],
+    copies: Iterable[ListEntry],
     if_version: int | None,
     timeout: float | None,
 ) -> Version:
@@ -124,10 +124,10 @@ async def merge(
         InvalidArgument: An item of `copies` is not a sibling of this key. Because of this check,
             permission for the key is sufficient.
     """
-    checks: list[Checked] = []
-    writes: list[Written] = [] if value is None else [Put(key, value, if_version, KEEP)]
+    checks: list[TxnCheck] = []
+    writes: list[TxnWrite] = [] if value is None else [Put(key, value, if_version, KEEP)]
     for copy in collection_items(copies, "copies", "kv.copies(key)"):
-        if not isinstance(copy, Listed) or original_of(copy.key) != key:
+        if not isinstance(copy, ListEntry) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
         checks.append(VersionCheck(copy.key, copy.version))
         writes.append(Delete(copy.key))

@@ -23,12 +23,13 @@ from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
-from shardkv.protocol.lists import Listed
-from shardkv.transactions import Checked, Done, Written
-from shardkv.types import Keep, Living, Row, Version
+from shardkv.protocol.lists import ListEntry
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
+from shardkv.types import Keep, Row, RowWithTtl, Version
 
 if TYPE_CHECKING:
-    from shardkv.client.watches import Changes, Watch
+    from shardkv.client import blocking_watches
+    from shardkv.client.watches import Watch
     from shardkv.protocol.kv import TtlResult
     from shardkv.protocol.locks import QueueStatus
 
@@ -66,7 +67,7 @@ class ExportInternals(ClassifierInternals, Protocol):
 
     async def read_row(self, key: bytes) -> Row: ...
     async def get_ttl(self, key: bytes) -> "TtlResult": ...
-    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
+    def list_for_export(self, prefix: bytes) -> AsyncIterator[ListEntry]: ...
 
 
 class ExportSource(RowClassifier, Protocol):
@@ -77,8 +78,8 @@ class ExportSource(RowClassifier, Protocol):
 
     async def get_row(self, key: bytes) -> Row: ...
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]: ...
-    async def get_with_ttl(self, key: bytes) -> Living: ...
-    def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[Listed]: ...
+    async def get_with_ttl(self, key: bytes) -> RowWithTtl: ...
+    def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[ListEntry]: ...
 
 
 class KeyInternals(TransactionInternals, ClassifierInternals, Protocol):
@@ -104,7 +105,7 @@ class KeyStore(TransactionStore, RowClassifier, Protocol):
     def list(
         self, prefix: Data, *,
         limit: int | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
-    ) -> AsyncIterator[Listed]: ...  # fmt: skip
+    ) -> AsyncIterator[ListEntry]: ...  # fmt: skip
     async def list_page(
         self, prefix: bytes, *,
         limit: int, token: str | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
@@ -131,8 +132,8 @@ class RecipeInternals(KeyInternals, Protocol):
         self, key: bytes, value: bytes, if_version: Version | None, timeout: Timeout
     ) -> Version: ...
     async def txn_with_home(
-        self, home: bytes, checks: Sequence[Checked], writes: Sequence[Written], timeout: Timeout
-    ) -> Done: ...
+        self, home: bytes, checks: Sequence[TxnCheck], writes: Sequence[TxnWrite], timeout: Timeout
+    ) -> TxnResult: ...
 
 
 class RecipeStore(KeyStore, Protocol):
@@ -183,11 +184,11 @@ class BlockingViewStore(Protocol):
     def list(
         self, prefix: bytes, *,
         limit: int | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
-    ) -> Iterator[Listed]: ...  # fmt: skip
+    ) -> Iterator[ListEntry]: ...  # fmt: skip
     def list_page(
         self, prefix: bytes, *,
         limit: int, token: str | None, timeout: Timeout, **more: Unpack[ListArguments],
     ) -> ListPage: ...  # fmt: skip
     def watch(
         self, prefix: bytes, *, key: bytes | None, existing: bool, timeout: Timeout
-    ) -> "Changes": ...
+    ) -> "blocking_watches.Watch": ...

@@ -53,6 +53,7 @@ from shardkv.util.heavy_hitters import HeavyHitters
 
 PREFIXES_MAX: Final = 10_000
 """Maximum number of distinct prefixes that a scan holds in memory."""
+REGISTRATION_POLL_SECONDS: Final = 0.02
 CALL_SECONDS: Final = 2.5
 """The timeout of one call, which covers a read barrier and the server's throttling."""
 _TOO_OLD: Final = "runs an older version without usage reports"
@@ -190,7 +191,12 @@ async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float)
     """Sum the traffic of all nodes. See `Clerk.hot`."""
     check_selection(prefix, limit)
     seconds = positive_seconds(timeout)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
     view = await _fetch_view(network, seconds, refresh=True)
+    while not view.directory.nodes and loop.time() + REGISTRATION_POLL_SECONDS < deadline:
+        await asyncio.sleep(REGISTRATION_POLL_SECONDS)  # The store has only just started.
+        view = await _fetch_view(network, deadline - loop.time(), refresh=True)
     # A key's traffic can be split among nodes, so each reports more keys than the caller wants.
     request = HotRequest(prefix, limit and LIMIT_MAX)
     nodes = {str(name): at.client for name, at in sorted(view.directory.nodes.items())}

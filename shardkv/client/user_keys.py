@@ -18,18 +18,18 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, Scan, SortedRun
 from shardkv.client.selection import Selection
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.limits import KEY_BYTES_MAX, PAGE_ROWS_MAX
 from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow, decode_export_page
 from shardkv.protocol.internal_keys import (
     HOME,
-    Verdict,
+    RowKind,
     are_ordinary,
     form_of,
     names_a_namespace,
     verdict_on,
 )
-from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
+from shardkv.protocol.lists import LIST, ListEntry, ListFrame, ListReply, encode_list
 from shardkv.protocol.ranges import LIST_LEVEL, LIST_RANGE, Bounds, RangeFrame, encode_range
 from shardkv.protocol.redis_segments import is_head_of
 
@@ -43,7 +43,7 @@ class UserLists(Lists):
 
     async def chunks(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
-    ) -> AsyncIterator[Sequence[Listed]]:
+    ) -> AsyncIterator[Sequence[ListEntry]]:
         """Yield the users' entries among those of `stored_chunks`."""
         wanted = limit
         while True:
@@ -63,8 +63,8 @@ class UserLists(Lists):
         return (_LevelFetcher if options.bounds.delimiter else PageFetcher)(self.network, options)
 
     async def visible(
-        self, rows: Sequence[Listed], selection: Selection, options: ListOptions
-    ) -> Sequence[Listed]:
+        self, rows: Sequence[ListEntry], selection: Selection, options: ListOptions
+    ) -> Sequence[ListEntry]:
         """Return the entries that a user sees among consecutive entries of a listing."""
         if not selection.bounds.delimiter:
             return await self.without_internal(rows, options, options.prefix)
@@ -73,10 +73,12 @@ class UserLists(Lists):
         doubtful = [row for row in unmarked if _OPEN_BRACE in row.key or form_of(row.key)]
         shown = await _look_up(partial(self._is_entry_visible, selection, options), doubtful)
         dropped = {row.key for row, is_shown in zip(doubtful, shown, strict=True) if not is_shown}
-        return [row if row.version else Listed(*row[:2]) for row in rows if row.key not in dropped]
+        return [
+            row if row.version else ListEntry(*row[:2]) for row in rows if row.key not in dropped
+        ]
 
     async def _is_entry_visible(
-        self, selection: Selection, options: ListOptions, entry: Listed
+        self, selection: Selection, options: ListOptions, entry: ListEntry
     ) -> bool:
         if not entry.is_prefix:
             return bool(await self.without_internal([entry], options, options.prefix))
@@ -93,8 +95,8 @@ class UserLists(Lists):
             after, limit = rows[-1].key, PAGE_ROWS_MAX
 
     async def without_internal(
-        self, rows: Sequence[Listed], options: ListOptions, named: bytes = b""
-    ) -> Sequence[Listed]:
+        self, rows: Sequence[ListEntry], options: ListOptions, named: bytes = b""
+    ) -> Sequence[ListEntry]:
         """Drop the internal rows among consecutive rows of a listing.
 
         Args:
@@ -107,9 +109,9 @@ class UserLists(Lists):
             for row in rows
             if form_of(row.key) is not None
         }
-        undecided = [key for key, verdict in verdicts.items() if verdict is Verdict.UNDECIDED]
+        undecided = [key for key, verdict in verdicts.items() if verdict is RowKind.UNDECIDED]
         users = await self._user_keys_among(undecided, options)
-        users.update(key for key, verdict in verdicts.items() if verdict is Verdict.USER)
+        users.update(key for key, verdict in verdicts.items() if verdict is RowKind.USER)
         return [row for row in rows if row.key in users or row.key not in verdicts]
 
     async def _user_keys_among(self, keys: list[bytes], options: ListOptions) -> set[bytes]:
@@ -127,24 +129,26 @@ class UserLists(Lists):
     async def is_internal(self, key: bytes, value: bytes, options: ListOptions) -> bool:
         """Return whether a row that has just been read is internal."""
         verdict = verdict_on(key, value, prefix=options.prefix)
-        if verdict is Verdict.UNDECIDED:
+        if verdict is RowKind.UNDECIDED:
             return not await self._is_user_key(options, key)
-        return verdict is Verdict.INTERNAL
+        return verdict is RowKind.INTERNAL
 
     async def _is_user_key(self, options: ListOptions, key: bytes) -> bool:
         row = await self._read(key, options)
         if row is None:
             return False
         verdict = verdict_on(key, row.value, not isinstance(row, PermanentRow))
-        if verdict is Verdict.UNDECIDED:
+        if verdict is RowKind.UNDECIDED:
             return not await self._is_home(row, options)
-        return verdict is Verdict.USER
+        return verdict is RowKind.USER
 
-    async def _is_home(self, row: Listed, options: ListOptions) -> bool:
+    async def _is_home(self, row: ListEntry, options: ListOptions) -> bool:
         """Return whether a head or a segment proves that a row is a home."""
         assert form_of(row.key) is HOME, "the value and the TTL decide every other form"
         if row.value:
-            with suppress(NotAllowed):  # The value may be any text, and segments are proof too.
+            with suppress(
+                PermissionDenied
+            ):  # The value may be any text, and segments are proof too.
                 head = await self._read(row.value, options)
                 if head is not None and is_head_of(head.value, row.key):
                     return True
@@ -154,11 +158,11 @@ class UserLists(Lists):
         with_values = options._replace(prefix=below.prefix, values=True)
         # A few rows, in case another program's keys precede the segments.
         async for rows in self.stored_chunks(below, with_values, None, 4):
-            if any(verdict_on(each.key, each.value) is Verdict.INTERNAL for each in rows):
+            if any(verdict_on(each.key, each.value) is RowKind.INTERNAL for each in rows):
                 return True
         return False
 
-    async def _read(self, key: bytes, options: ListOptions) -> Listed | None:
+    async def _read(self, key: bytes, options: ListOptions) -> ListEntry | None:
         """Read one row with its value. It is a `PermanentRow` if it is known to have no TTL."""
         pages = ExportFetcher(
             self.network, options._replace(prefix=key, values=True, bounds=Bounds())

@@ -29,7 +29,7 @@ from shardctrler.types import ShardId
 from shardkv.client.change_feed import FeedResponse
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     REPLY_ROWS_MAX,
     CaughtUp,
@@ -38,7 +38,7 @@ from shardkv.protocol.change_feed import (
     Shards,
     WatchPosition,
 )
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 
 KEYS_MAX: Final = 1_000_000
@@ -64,7 +64,7 @@ class _Position:
 
     __slots__ = ("mark", "shards", "stage")
 
-    def __init__(self, shards: Shards, stage: Stage, mark: Mark | None) -> None:
+    def __init__(self, shards: Shards, stage: Stage, mark: ShardPosition | None) -> None:
         self.shards = shards
         self.stage = stage
         self.mark = mark
@@ -137,7 +137,7 @@ class WatchState:
         position = self._shards[shards[0]].position
         if position.shards == shards:
             return (WatchPosition(shards, position.mark),)
-        by_mark: dict[Mark | None, list[ShardId]] = {}
+        by_mark: dict[ShardPosition | None, list[ShardId]] = {}
         for shard in shards:
             by_mark.setdefault(self._shards[shard].position.mark, []).append(shard)
         return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in by_mark.items()])
@@ -161,7 +161,7 @@ class WatchState:
             following = Stage.FOLLOW if rows < REPLY_ROWS_MAX else Stage.CHECK
             first = self._shards[shards[0]].position  # A request's shards are in the same stage.
             stage = Stage.LIST if first.stage is Stage.LOST else following
-            self._set_position(shards, stage, Mark(status.epoch, applied))
+            self._set_position(shards, stage, ShardPosition(status.epoch, applied))
 
     def try_advance(self, shards: Shards, after: WatchPosition, changes: int) -> bool:
         """Advance the shards on the fast path, and return whether that was possible.
@@ -177,7 +177,7 @@ class WatchState:
         position.mark = after.mark
         return True
 
-    def _set_position(self, shards: Shards, stage: Stage, mark: Mark | None) -> None:
+    def _set_position(self, shards: Shards, stage: Stage, mark: ShardPosition | None) -> None:
         position = self._shards[shards[0]].position
         if position.shards == shards:
             position.stage, position.mark = stage, mark
@@ -191,7 +191,7 @@ class WatchState:
             state.position.shards = ()
             state.position = position
 
-    def record_row(self, row: Listed) -> Change | None:
+    def record_row(self, row: ListEntry) -> Change | None:
         """Record a key's state from the leader, a read or the first listing.
 
         Returns:
@@ -247,7 +247,7 @@ class WatchState:
         for shard in shards:
             self._shards[shard].listing = {}
 
-    def record_listed(self, row: Listed) -> None:
+    def record_listed(self, row: ListEntry) -> None:
         """Record a listed row. `end_list` detects changes, unless rows are reported directly."""
         self._list_left -= 1
         if self._list_left < 0:

@@ -28,14 +28,12 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 from random import Random
-from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.client.blocking import LoopCaller
 from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
 from shardkv.client.engine.arguments import check_seconds, encode_key, positive_seconds, to_bytes
 from shardkv.client.engine.attempt_timeout import TRANSFER_SECONDS_MAX, AttemptTimeout
@@ -63,7 +61,7 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing, SlotRouting
 from shardkv.types import ABSENT, Answer, Row, Version
 from shardkv.util.backoff import Backoff
@@ -80,6 +78,8 @@ A newly elected leader has no history for any watch, and they must not all list 
 BUFFER_BYTES_MAX: Final = 4 * MIB
 BUFFER_CHANGES_MAX: Final = 10_000
 """Limits on buffered events, at which a watch stops polling."""
+CHANGES_PER_FETCH: Final = 256
+"""Maximum number of changes fetched per round trip to the loop's thread."""
 READS_MAX: Final = 64
 """Maximum number of values that a watch reads concurrently."""
 PAGE_SECONDS: Final = 3 * TRANSFER_SECONDS_MAX
@@ -458,7 +458,7 @@ class Feed:
             rows = await asyncio.gather(*[self._read_with_retry(key) for key in batch])
             for key, row in zip(batch, rows, strict=True):
                 state.record_read(key)
-                self._buffer_changes([state.record_row(Listed(key, row.version, row.value))])
+                self._buffer_changes([state.record_row(ListEntry(key, row.version, row.value))])
 
     async def _read_with_retry(self, key: bytes) -> Row:
         """Read a key, retrying transient errors indefinitely. An internal row counts as absent."""
@@ -587,11 +587,11 @@ class Feed:
 
     async def _list_rows(
         self, shards: Sequence[ShardId], values: bool
-    ) -> AsyncIterator[Sequence[Listed]]:
+    ) -> AsyncIterator[Sequence[ListEntry]]:
         key, exact, _ = self._target
         if exact:
             row = await self._context.read(key)
-            yield [Listed(key, row.version, row.value)] if row.version else []
+            yield [ListEntry(key, row.version, row.value)] if row.version else []
             return
         options = self._list_options(values)
         pages = PageFetcher(self._context.network, options)
@@ -820,87 +820,3 @@ class Watches:
         await self._poller.close()
         if self._transport is not None:
             await self._transport.close()
-
-
-CHANGES_PER_FETCH: Final = 256
-"""Maximum number of changes fetched per round trip to the loop's thread."""
-
-
-class _Batch(NamedTuple):
-    number: int
-    changes: Iterator[Change]
-
-
-class Changes(Iterator[Change]):
-    """An iterator of `Change` events, returned by `Store.watch`.
-
-    It yields the latest state of each changed key and never misses a key. If a wait is interrupted,
-    for example by Ctrl-C, no event is lost: the next call returns it.
-
-    The watch is closed at the end of a `with` block, by `close`, or when it is garbage-collected.
-    """
-
-    def __init__(self, on_loop: LoopCaller, watch: Watch) -> None:
-        self._on_loop = on_loop
-        self._watch = watch
-        self._batch = _Batch(0, iter(()))
-        self._fetched: tuple[int, Sequence[Change]] = (0, ())  # Accessed only by the loop's thread.
-
-    def __next__(self) -> Change:
-        """Wait for the next change. Iteration stops when any thread closes the watch or store."""
-        try:
-            change = self.next()
-        except Closed as error:
-            if self._watch.failure is not None or type(error) is not Closed:
-                raise  # The watch failed, or this is a forked process.
-            raise StopIteration from None
-        assert change is not None, "a wait without a timeout always returns a change"
-        return change
-
-    def next(self, timeout: float | None = None) -> Change | None:
-        """Return the next change, or None if there is none within `timeout` seconds.
-
-        A timeout loses no events.
-
-        Args:
-            timeout: The number of seconds to wait. Use 0 to poll, or None to wait indefinitely.
-
-        Raises:
-            Closed: The watch or its store is closed.
-        """
-        while True:
-            for change in self._batch.changes:
-                return change
-            number, changes = self._on_loop(self._fetch, self._batch.number, timeout)
-            if not changes:
-                return None
-            self._batch = _Batch(number, iter(changes))
-
-    async def _fetch(self, after: int, timeout: float | None) -> tuple[int, Sequence[Change]]:
-        """Return the batch after number `after`, or an empty batch on timeout.
-
-        If the caller was interrupted before it received a batch, the same batch is returned again.
-        There is no await between taking a batch and saving it.
-        """
-        if self._fetched[0] == after:
-            first = await self._watch.next(timeout)
-            if first is None:
-                return after, ()
-            self._fetched = after + 1, (first, *self._watch.ready(CHANGES_PER_FETCH - 1))
-        return self._fetched
-
-    def close(self) -> None:
-        """Close the watch. Further calls have no effect."""
-        with suppress(Closed):  # Closing the store has already closed the watch.
-            self._on_loop(self._watch.aclose)
-
-    def __enter__(self) -> "Changes":
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()

@@ -27,7 +27,7 @@ SPARE_BYTES: Final = 16 * MIB
 """Space needed in addition to the copy, for the promise and for LevelDB compactions."""
 
 
-class NoRoom(ShardKVError):
+class InsufficientSpace(ShardKVError):
     """There is not enough free space for the temporary copy, so nothing was read."""
 
 
@@ -46,7 +46,7 @@ def read(directory: Path) -> DirectoryContents:
     Raises:
         DataUnusable: The directory contains no node, or its log is damaged or behind its promise.
         DataInUse: The node is running.
-        NoRoom: There is not enough space for the temporary copy.
+        InsufficientSpace: There is not enough space for the temporary copy.
     """
     lock = node_directory.NodeLock(directory)
     try:
@@ -71,7 +71,7 @@ def _check_free_space(directory: Path, copy: Path) -> None:
     needed = sum(size * (2 if suffix == ".log" else 1) for suffix, size in sizes) + SPARE_BYTES
     free = shutil.disk_usage(copy).free
     if free < needed:
-        raise NoRoom(
+        raise InsufficientSpace(
             f"{copy.parent} has {free // MIB} MiB free, but a temporary copy of the log in "
             f"{quoted(str(directory))} requires {needed // MIB + 1} MiB: set TMPDIR to a "
             "directory with more free space"

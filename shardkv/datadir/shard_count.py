@@ -38,7 +38,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.commands import Abandoned, Configure
+from shardkv.protocol.commands import AbandonTransfer, Configure
 from shardkv.settings import sources
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError
@@ -50,7 +50,9 @@ FILE: Final = "shards"
 PAGE_BYTES: Final = 256 * 1024
 
 _LINE: Final = re.compile(r"([1-9][0-9]{0,4}) ([0-9a-f]{8})\n", re.ASCII)
-_HEADS: Final = tuple(encode(one)[:3] for one in (Configure(b""), Abandoned(b"", arriving=False)))
+_HEADS: Final = tuple(
+    encode(one)[:3] for one in (Configure(b""), AbandonTransfer(b"", arriving=False))
+)
 """The prefixes of the commands that contain a configuration, so that no others need decoding."""
 _ORIGIN_NAMES: Final = {
     "flag": "--shards",
@@ -208,7 +210,7 @@ async def _count_from_log(log_store: LogStore, gid: GroupId) -> int | None:
 def _count_from_command(command: bytes) -> int | None:
     try:
         decoded = decode(command)
-        assert isinstance(decoded, Configure | Abandoned), decoded
+        assert isinstance(decoded, Configure | AbandonTransfer), decoded
         return len(decode_config(decoded.config).shards)
     except (BadConfig, StopReplica):  # a newer format; the replica will stop and report it
         return None

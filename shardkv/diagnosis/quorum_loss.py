@@ -29,11 +29,11 @@ COMMANDS_MAX: Final = 2
 class VoterState(Enum):
     """The observed state of a voter."""
 
-    RUNS = "runs"
-    STARTS = "starts"  # its node reports that it is starting
+    RUNNING = "runs"
+    STARTING = "starts"  # its node reports that it is starting
     STOPPED = "stopped"  # its node responds, but the replica is stopped or missing
-    SILENT = "silent"  # its node was queried and did not respond
-    UNASKED = "unasked"  # its node's address is unknown
+    UNRESPONSIVE = "silent"  # its node was queried and did not respond
+    NOT_QUERIED = "unasked"  # its node's address is unknown
 
 
 class Outage(NamedTuple):
@@ -98,7 +98,7 @@ def _outage(
 
 def _quorum_margin(voters: tuple[tuple[str, VoterState], ...]) -> int:
     """Return the number of running voters minus the quorum size."""
-    return sum(state is VoterState.RUNS for _, state in voters) - (len(voters) // 2 + 1)
+    return sum(state is VoterState.RUNNING for _, state in voters) - (len(voters) // 2 + 1)
 
 
 def _voter_states(
@@ -111,7 +111,7 @@ def _voter_states(
         if state is VoterState.STOPPED and status is not None:
             own = status.replica(group.gid)
             if own is not None and own.uuid == group.uuid and not own.stopped:
-                state = VoterState.RUNS
+                state = VoterState.RUNNING
         found.append((member.node, state))
     return tuple(found)
 
@@ -119,11 +119,11 @@ def _voter_states(
 def _state_from_node(node: str, seen: Statuses) -> VoterState:
     """Return the state of a voter, assuming that its node has no running replica."""
     if node not in seen:
-        return VoterState.UNASKED
+        return VoterState.NOT_QUERIED
     status = seen[node]
     if status is None:
-        return VoterState.SILENT
-    return VoterState.STARTS if status.state == "starting" else VoterState.STOPPED
+        return VoterState.UNRESPONSIVE
+    return VoterState.STARTING if status.state == "starting" else VoterState.STOPPED
 
 
 def describe_outages(
@@ -173,7 +173,7 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
         )
     if not voters:
         return "no responding node knows the group's voters"
-    runs = outage.nodes(VoterState.RUNS)
+    runs = outage.nodes(VoterState.RUNNING)
     if len(runs) >= needed and len(voters) == 1:
         return "the only node is responding but is not the leader yet"
     if len(runs) >= needed:
@@ -181,7 +181,7 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
             f"{_responding(len(runs), len(voters))}, but there is no leader: either an election is "
             "in progress, or the nodes cannot reach each other at their peer addresses"
         )
-    if no_address := outage.nodes(VoterState.UNASKED):
+    if no_address := outage.nodes(VoterState.NOT_QUERIED):
         return (
             f"a quorum needs {needed} of {join_names([node for node, _ in voters], 'and')} to "
             "be running and connected; this client has no address for "
@@ -192,8 +192,8 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
 
 def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     """Describe an outage in which all voters were queried and fewer than a quorum are running."""
-    runs, silent = outage.nodes(VoterState.RUNS), outage.nodes(VoterState.SILENT)
-    starting, stopped = outage.nodes(VoterState.STARTS), outage.nodes(VoterState.STOPPED)
+    runs, silent = outage.nodes(VoterState.RUNNING), outage.nodes(VoterState.UNRESPONSIVE)
+    starting, stopped = outage.nodes(VoterState.STARTING), outage.nodes(VoterState.STOPPED)
     total, missing = len(outage.voters), outage.quorum - len(runs)
     if len(runs) + len(silent) == total:
         count = _responding(len(runs), total)

@@ -35,7 +35,7 @@ from shardkv.healing.fault_tolerance import FaultTolerance
 from shardkv.healing.group_count import absent_nodes, groups_justified, layout_of, voters_of
 from shardkv.healing.layout import TOLERATED_PEAK, groups_needed, new_groups, replica_moves
 from shardkv.healing.preconditions import (
-    Objection,
+    FailedPrecondition,
     Proposal,
     first_allowed,
     objections,
@@ -177,7 +177,7 @@ def _move_replica(context: PlanningContext, growth: GrowthView) -> Proposal[Move
     members = {(group.gid, member.node) for group in groups.values() for member in group.members}
     held = {(gid, n) for n in context.active for gid, _ in context.nodes[n].replicas}
     busy = {gid for gid, _ in held - members} | {gid for gid in groups if groups[gid].learners}
-    usable, seen = frozenset(usable_nodes(context)), list[Objection]()
+    usable, seen = frozenset(usable_nodes(context)), list[FailedPrecondition]()
     layout = layout_of(context, growth, usable)
     sources = frozenset([node for node, _ in layout.places if context.is_active(node)])
     for move in replica_moves(layout, frozenset(groups.keys() - busy), sources, usable):
@@ -192,7 +192,7 @@ def _move_replica(context: PlanningContext, growth: GrowthView) -> Proposal[Move
 
 
 def _report_layout(
-    context: PlanningContext, growth: GrowthView, rejected: Sequence[Objection]
+    context: PlanningContext, growth: GrowthView, rejected: Sequence[FailedPrecondition]
 ) -> None:
     """Explain why a node is empty or holds far more than others, if no step can change that."""
     counts = layout_of(context, growth, context.active).replica_counts()

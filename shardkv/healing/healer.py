@@ -84,11 +84,11 @@ from shardkv.protocol.admin import (
     HEALTH,
     SILENT_NODES,
     BalanceReport,
+    Empty,
     HealthReport,
     NodeHealth,
-    Nothing,
-    SilentNode,
-    SilentNodes,
+    UnresponsiveNode,
+    UnresponsiveNodes,
     rpc_handler,
 )
 from shardkv.protocol.monitoring import ACTIVITY, Activity
@@ -156,14 +156,14 @@ class Healer:
         self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
         self._task: asyncio.Task[None] | None = None
         self._reported_at = float("-inf")  # when this node last sent or received a report
-        self._reported = SilentNodes(())
+        self._reported = UnresponsiveNodes(())
         """The last report received, kept until this node starts polling."""
         serve_heartbeats(transport, host, own, moving)
-        transport.serve(HEALTH, rpc_handler(Nothing, self._handle_health))
-        transport.serve(BALANCE, rpc_handler(Nothing, self._handle_balance))
-        transport.serve(ACTIVITY, rpc_handler(Nothing, self._handle_activity))
+        transport.serve(HEALTH, rpc_handler(Empty, self._handle_health))
+        transport.serve(BALANCE, rpc_handler(Empty, self._handle_balance))
+        transport.serve(ACTIVITY, rpc_handler(Empty, self._handle_activity))
         transport.serve(CHECK_DRAIN_MOVE, rpc_handler(DrainMove, self._handle_drain_move))
-        transport.serve(SILENT_NODES, rpc_handler(SilentNodes, self._handle_silent_nodes))
+        transport.serve(SILENT_NODES, rpc_handler(UnresponsiveNodes, self._handle_silent_nodes))
 
     def start(self) -> None:
         self._task = start_supervised_task(self._run, "self-healing has stopped on this node")
@@ -198,7 +198,7 @@ class Healer:
             if now - self._reported_at <= INHERIT_SECONDS:
                 for silent in self._reported.nodes:
                     observer.silent_since[silent.node] = now - silent.silent_ms / 1000
-            self._reported, self._reported_at = SilentNodes(()), float("-inf")
+            self._reported, self._reported_at = UnresponsiveNodes(()), float("-inf")
         answers = await asyncio.gather(*(self._poll_node(*node) for node in clients.items()))
         began, now = now, loop.time()
         observer.polled_at = now
@@ -315,7 +315,7 @@ class Healer:
     ) -> None:
         """Report to the responding nodes how long the others have been unresponsive."""
         silent = [
-            SilentNode(node.node, int(node.silent_seconds * 1000))
+            UnresponsiveNode(node.node, int(node.silent_seconds * 1000))
             for node in self._cluster_view.nodes
             if node.silent_seconds >= self._policy.suspect_seconds
         ]
@@ -324,18 +324,18 @@ class Healer:
         self._reported_at = now
         alive = [node for node, beat in beats.items() if beat is not None and node in clients]
         others = [clients[node] for node in alive if node != self._host.node]
-        report = SilentNodes(tuple(silent))
+        report = UnresponsiveNodes(tuple(silent))
         await asyncio.gather(
             *[
-                try_call(self._transport, to, SILENT_NODES, Nothing, report, seconds=BEAT_SECONDS)
+                try_call(self._transport, to, SILENT_NODES, Empty, report, seconds=BEAT_SECONDS)
                 for to in others
             ]
         )
 
-    async def _handle_silent_nodes(self, report: SilentNodes) -> Nothing:
+    async def _handle_silent_nodes(self, report: UnresponsiveNodes) -> Empty:
         if not self.leads:
             self._reported, self._reported_at = report, asyncio.get_running_loop().time()
-        return Nothing()
+        return Empty()
 
     async def _poll_node(self, node: str, client: str) -> Heartbeat | None:
         if node == self._host.node:
@@ -373,13 +373,13 @@ class Healer:
         """Return the warnings for the active healer's `/health` endpoint."""
         return self.health_report().at_risk
 
-    async def _handle_health(self, _: Nothing) -> HealthReport:
+    async def _handle_health(self, _: Empty) -> HealthReport:
         return self.health_report()
 
-    async def _handle_balance(self, _: Nothing) -> BalanceReport:
+    async def _handle_balance(self, _: Empty) -> BalanceReport:
         return self.balance_report()
 
-    async def _handle_activity(self, _: Nothing) -> Activity:
+    async def _handle_activity(self, _: Empty) -> Activity:
         return activity_report(self._cluster_view, self._plan, self.balance_report())
 
     def balance_report(self) -> BalanceReport:

@@ -20,23 +20,23 @@ from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
     BadAdmin,
-    Beat,
+    Empty,
     Follower,
-    FullBeat,
+    FullHeartbeat,
     LedGroup,
     MemberStatus,
-    Nothing,
+    NodeHeartbeat,
     Utilization,
     rpc_handler,
 )
-from shardkv.protocol.placement import BEAT_3, GroupSize, StorageBeat, Volume
+from shardkv.protocol.placement import BEAT_3, GroupSize, StorageHeartbeat, Volume
 
 BEAT_SECONDS: Final = 0.8
 """The heartbeat timeout, after which a node counts as unresponsive in this poll."""
-_VERSIONS: Final[tuple[tuple[str, type[StorageBeat | FullBeat | Beat]], ...]] = (
-    (BEAT_3, StorageBeat),
-    (BEAT_2, FullBeat),
-    (BEAT, Beat),
+_VERSIONS: Final[tuple[tuple[str, type[StorageHeartbeat | FullHeartbeat | NodeHeartbeat]], ...]] = (
+    (BEAT_3, StorageHeartbeat),
+    (BEAT_2, FullHeartbeat),
+    (BEAT, NodeHeartbeat),
 )
 SLOW_DISK_SECONDS: Final = 60.0
 """How long a node receives no leadership transfers after its disk stalled a group that it led."""
@@ -75,15 +75,17 @@ class LocalNodeState(NamedTuple):
 class Heartbeat(NamedTuple):
     """A node's heartbeat, with the extensions that its version sends."""
 
-    beat: Beat
-    full: FullBeat | None = None
-    storage: StorageBeat | None = None
+    beat: NodeHeartbeat
+    full: FullHeartbeat | None = None
+    storage: StorageHeartbeat | None = None
 
     @staticmethod
-    def of(reply: StorageBeat | FullBeat | Beat) -> "Heartbeat":
-        if isinstance(reply, StorageBeat):
+    def of(reply: StorageHeartbeat | FullHeartbeat | NodeHeartbeat) -> "Heartbeat":
+        if isinstance(reply, StorageHeartbeat):
             return Heartbeat(reply.full.beat, reply.full, reply)
-        return Heartbeat(reply.beat, reply) if isinstance(reply, FullBeat) else Heartbeat(reply)
+        return (
+            Heartbeat(reply.beat, reply) if isinstance(reply, FullHeartbeat) else Heartbeat(reply)
+        )
 
 
 async def fetch_heartbeat(transport: Transport, node: str, client: str) -> Heartbeat | None:
@@ -100,7 +102,9 @@ async def fetch_heartbeat(transport: Transport, node: str, client: str) -> Heart
                 return None
             # The node is starting.
             return Heartbeat(
-                Beat(node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=())
+                NodeHeartbeat(
+                    node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=()
+                )
             )
         except (RpcError, BadAdmin):
             return None
@@ -120,39 +124,41 @@ def serve_heartbeats(
         moving: Returns whether shards of a group are migrating.
     """
 
-    async def answer(_: Nothing) -> Beat:
+    async def answer(_: Empty) -> NodeHeartbeat:
         return make_heartbeat(host, own(), moving)
 
-    async def answer_in_full(_: Nothing) -> FullBeat:
+    async def answer_in_full(_: Empty) -> FullHeartbeat:
         return full_heartbeat(host, own(), moving)
 
-    async def answer_with_storage(_: Nothing) -> StorageBeat:
+    async def answer_with_storage(_: Empty) -> StorageHeartbeat:
         return storage_heartbeat(host, own(), moving)
 
-    transport.serve(BEAT, rpc_handler(Nothing, answer))
-    transport.serve(BEAT_2, rpc_handler(Nothing, answer_in_full))
-    transport.serve(BEAT_3, rpc_handler(Nothing, answer_with_storage))
+    transport.serve(BEAT, rpc_handler(Empty, answer))
+    transport.serve(BEAT_2, rpc_handler(Empty, answer_in_full))
+    transport.serve(BEAT_3, rpc_handler(Empty, answer_with_storage))
 
 
 def storage_heartbeat(
     host: Host, own: LocalNodeState, moving: Callable[[int], bool]
-) -> StorageBeat:
+) -> StorageHeartbeat:
     """Return a heartbeat extended with the node's capacity and the size of its shards."""
-    return StorageBeat(full_heartbeat(host, own, moving), own.volume, own.sizes, own.unused)
+    return StorageHeartbeat(full_heartbeat(host, own, moving), own.volume, own.sizes, own.unused)
 
 
-def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
+def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullHeartbeat:
     """Return a heartbeat extended with the node's load and location."""
     filled = 1000 - 1000 * own.volume.free_bytes // max(1, own.volume.total_bytes)
-    return FullBeat(make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled)
+    return FullHeartbeat(
+        make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled
+    )
 
 
-def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat:
+def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> NodeHeartbeat:
     """Build a heartbeat from local state."""
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]
     slow_at = max((replica.core.slow_disk_at for replica in replicas), default=float("-inf"))
-    return Beat(
+    return NodeHeartbeat(
         str(host.node),
         own.boot,
         (1 if own.backoff_over else 2) if own.running else 0,

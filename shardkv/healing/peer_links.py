@@ -17,7 +17,7 @@ from shardctrler.types import View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.errors import ShardKVError
 from shardkv.healing.cluster_view import Link
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.placement import CHECK_PEERS, PING, PeerCheck, PeerCheckResult, Pong
 
 PING_SECONDS: Final = 1.5
@@ -41,7 +41,7 @@ def serve_peer_checks(
         clients, peers: The transports of the node's client port and peer port.
     """
 
-    async def pong(_: Nothing) -> Pong:
+    async def pong(_: Empty) -> Pong:
         return Pong(node)
 
     async def is_reachable(other: str) -> bool:
@@ -60,8 +60,8 @@ def serve_peer_checks(
         reached = await asyncio.gather(*map(is_reachable, others))
         return PeerCheckResult(tuple([n for n, ok in zip(others, reached, strict=True) if not ok]))
 
-    clients.serve(PING, rpc_handler(Nothing, pong))
-    peers.serve(PING, rpc_handler(Nothing, pong))
+    clients.serve(PING, rpc_handler(Empty, pong))
+    peers.serve(PING, rpc_handler(Empty, pong))
     clients.serve(CHECK_PEERS, rpc_handler(PeerCheck, check))
 
 

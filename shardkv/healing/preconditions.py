@@ -58,7 +58,7 @@ WAL_BYTES_MAX: Final = 160 * MIB
 """Imported rows pass through the Raft log, which holds about this much before it is truncated."""
 
 
-class Objection(NamedTuple):
+class FailedPrecondition(NamedTuple):
     """A violated precondition."""
 
     node: str  # the node to leave out of the next proposal; "" if that would not help
@@ -69,7 +69,7 @@ class Proposal(NamedTuple, Generic[Step]):
     """The result of `first_allowed`."""
 
     step: Step | None
-    objections: tuple[Objection, ...]  # against the proposals that were rejected
+    objections: tuple[FailedPrecondition, ...]  # against the proposals that were rejected
 
 
 def first_allowed(
@@ -81,7 +81,7 @@ def first_allowed(
         propose: Returns the rule's best step that places no data on the given nodes.
     """
     excluded: frozenset[str] = frozenset()
-    seen: list[Objection] = []
+    seen: list[FailedPrecondition] = []
     while (step := propose(excluded)) is not None:
         if not (found := objections(context, step)):
             return Proposal(step, tuple(seen))
@@ -93,7 +93,7 @@ def first_allowed(
     return Proposal(None, tuple(seen))
 
 
-def objections(context: PlanningContext, step: HealingStep) -> list[Objection]:
+def objections(context: PlanningContext, step: HealingStep) -> list[FailedPrecondition]:
     """Return the preconditions that a step violates. It may be executed only if there are none."""
     if (effect := _effect_of(context, step)) is None:
         return []
@@ -267,30 +267,30 @@ def _links_between(nodes: Sequence[str], others: Sequence[str]) -> frozenset[Lin
 # The checks
 
 
-def _check_nodes(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+def _check_nodes(context: PlanningContext, effect: _Effect) -> Iterator[FailedPrecondition]:
     if not effect.is_optional:
         return
     for node in sorted(filter(context.is_outdated, {node for node, _ in effect.links})):
-        yield Objection(node, f"{node} runs an older version; finish the upgrade")
+        yield FailedPrecondition(node, f"{node} runs an older version; finish the upgrade")
     for node in sorted(effect.targets):
         if (state := context.state(node)).refuses_replicas:
             advice = f"run `shardkv ctl uncordon {node}` when that is no longer needed"
-            yield Objection(node, f"{node} is {state.label}; {advice}")
+            yield FailedPrecondition(node, f"{node} is {state.label}; {advice}")
 
 
-def _check_fault_tolerance(effect: _Effect) -> Iterator[Objection]:
+def _check_fault_tolerance(effect: _Effect) -> Iterator[FailedPrecondition]:
     for subject, before, after, blamed in effect.changes:
         if not after.covers_nodes(before):
-            yield Objection(blamed, f"{subject} would have fewer replicas")
+            yield FailedPrecondition(blamed, f"{subject} would have fewer replicas")
         elif not after.covers(before):
-            yield Objection(
+            yield FailedPrecondition(
                 blamed,
                 f"{subject} would be more exposed to the loss of a failure domain; add a node in "
                 "another domain",
             )
 
 
-def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[FailedPrecondition]:
     """Check each volume, since several nodes may share one."""
     volumes = {n.node: n.volume for n in context.view.nodes if n.running and n.volume is not None}
 
@@ -313,17 +313,17 @@ def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[Objectio
         advice = f"free disk space on {node} or enlarge its disk"
         if needed > usable:
             sizes = f"{byte_size(needed)} of disk space and has {byte_size(usable)}"
-            yield Objection(node, f"{node} needs {sizes} above its reserve; {advice}")
+            yield FailedPrecondition(node, f"{node} needs {sizes} above its reserve; {advice}")
         elif effect.is_optional and node in effect.targets and _usage(volume, gained) >= limit:
             shares = f"{_usage(volume, gained):.0%} full, and the limit is {limit:.0%}"
-            yield Objection(node, f"the disk of {node} would be {shares}; {advice}")
+            yield FailedPrecondition(node, f"the disk of {node} would be {shares}; {advice}")
 
 
 def _usage(volume: Volume, more_bytes: int = 0) -> float:
     return 1 - (volume.free_bytes - more_bytes) / max(1, volume.total_bytes)
 
 
-def _check_links(context: PlanningContext, effect: _Effect) -> Iterator[Objection]:
+def _check_links(context: PlanningContext, effect: _Effect) -> Iterator[FailedPrecondition]:
     broken = context.view.broken_links
     failures = Counter(node for link in broken for node in link)
     for source, target in sorted(effect.links & broken):
@@ -331,16 +331,16 @@ def _check_links(context: PlanningContext, effect: _Effect) -> Iterator[Objectio
         blamed = max(
             (target, source), key=lambda n: (n in effect.targets, failures[n], -context.held[n])
         )
-        yield Objection(
+        yield FailedPrecondition(
             blamed,
             f"{source} cannot reach {target}; check the peer address and the client address of "
             f"{target}, and any firewall between the two",
         )
 
 
-def _check_group_count(context: PlanningContext, step: HealingStep) -> Iterator[Objection]:
+def _check_group_count(context: PlanningContext, step: HealingStep) -> Iterator[FailedPrecondition]:
     growth = context.view.growth
     if isinstance(step, CreateGroups) and (
         growth is None or len(step.groups) > groups_justified(context, growth, step.nodes)
     ):
-        yield Objection("", "fewer groups are enough once every node can take replicas")
+        yield FailedPrecondition("", "fewer groups are enough once every node can take replicas")

@@ -29,9 +29,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import (
     Deliveries,
     Delivery,
-    Forgotten,
+    DeliveryCanceled,
+    OutcomeExpired,
     Superseded,
-    Withdrawn,
 )
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.hinted_handoff import writes
@@ -39,7 +39,7 @@ from shardkv.hinted_handoff.replicas import KeyState, Replicas
 from shardkv.hinted_handoff.rows import encode_hints, load_hints
 from shardkv.hinted_handoff.view import REMOTE_READ_SECONDS, NodeView, size_of
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
-from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import (
     HINTED_BYTES_MAX,
     HINTED_KEYS_MAX,
@@ -188,7 +188,7 @@ class HintedWriteQueue:
 
     # Reads
 
-    async def read(self, key: bytes, seconds: float, stamp: Stamp = NO_STAMP) -> HintedReply:
+    async def read(self, key: bytes, seconds: float, stamp: WriteStamp = NO_STAMP) -> HintedReply:
         """Return the key's state as this node knows it, however stale.
 
         Args:
@@ -206,14 +206,14 @@ class HintedWriteQueue:
         state = await self._view.read(key, seconds, stamp, has_quorum=self._is_responsive(key))
         return self._read_reply(state, stamp)
 
-    def peek(self, key: bytes, stamp: Stamp = NO_STAMP) -> HintedReply:
+    def peek(self, key: bytes, stamp: WriteStamp = NO_STAMP) -> HintedReply:
         """Return the key's state in a local replica, on behalf of a node that has no replica."""
         state = self._replicas.key_state(key)
         if state is None:
             return HintedReply(HintedStatus.NOT_HERE)
         return self._read_reply(state, stamp)
 
-    def _read_reply(self, state: KeyState, reader: Stamp) -> HintedReply:
+    def _read_reply(self, state: KeyState, reader: WriteStamp) -> HintedReply:
         status = HintedStatus.SUPERSEDED if reader.follows(state.stamp) else HintedStatus.DONE
         return HintedReply(
             status, state.base.version, state.value, self.node, "", state.base, state.changed_at
@@ -230,8 +230,8 @@ class HintedWriteQueue:
         key: bytes,
         value: bytes | None,
         seconds: float,
-        own_base: Base = NO_BASE,
-        stamp: Stamp = NO_STAMP,
+        own_base: BaseVersion = NO_BASE,
+        stamp: WriteStamp = NO_STAMP,
     ) -> HintedReply:
         """Write a key through its group, or hint the write. A value of None deletes the key.
 
@@ -312,7 +312,9 @@ class HintedWriteQueue:
                     self._unresponsive[self._routing(key)] = None
         return reply
 
-    async def _attempt(self, key: bytes, hint: Hint, base: Base | None, until: float) -> Delivery:
+    async def _attempt(
+        self, key: bytes, hint: Hint, base: BaseVersion | None, until: float
+    ) -> Delivery:
         """Send a write, and return when its group has responded or the deadline has passed."""
         attempt = Delivery(self._loop.create_future(), key, hint.value, base, hint.stamp)
         self._deliveries.deliver(attempt)
@@ -343,8 +345,8 @@ class HintedWriteQueue:
         """Return or raise the group's response to an attempt."""
         self._unresponsive.pop(self._routing(key), None)
         try:
-            result: Base = attempt.future.result()
-        except Forgotten:
+            result: BaseVersion = attempt.future.result()
+        except OutcomeExpired:
             raise OutcomeUnknown("the session expired before the group responded") from None
         self._view.record_write(key, hint, result)
         return HintedReply(HintedStatus.DONE, result.version, node=self.node, base=result)
@@ -451,7 +453,7 @@ class HintedWriteQueue:
             delivery = in_flight or self._start_delivery(key, self._hints[key], delivery)
             try:
                 after = await self._await_delivery(key, delivery)
-            except Withdrawn:
+            except DeliveryCanceled:
                 continue
             except ShardKVError as error:
                 log.warning("the hinted write of %r will be retried: %s", key, error)
@@ -485,10 +487,10 @@ class HintedWriteQueue:
     async def _await_delivery(self, key: bytes, delivery: Delivery) -> KeyHints | None:
         """Wait for a delivery to finish, and return the key's resulting queue."""
         try:
-            result: Base = await asyncio.shield(delivery.future)
+            result: BaseVersion = await asyncio.shield(delivery.future)
         except Superseded:
             return writes.without_head(self._hints[key])
-        except Forgotten:
+        except OutcomeExpired:
             hints = self._hints[key]
             if hints.sibling or hints.head.base.version or not delivery.is_plain:
                 return writes.after_session_expired(hints)
@@ -514,11 +516,11 @@ class HintedWriteQueue:
         if row.value != hints.head.value:
             return writes.after_conflict(hints, self._rng.randbytes(ID_BYTES))
         if row.version:
-            return self._on_delivered(key, Base(row.version))
+            return self._on_delivered(key, BaseVersion(row.version))
         self.counts["delivered"] += 1
         return writes.without_head(hints)
 
-    def _on_delivered(self, key: bytes, result: Base) -> KeyHints | None:
+    def _on_delivered(self, key: bytes, result: BaseVersion) -> KeyHints | None:
         self.counts["delivered"] += 1
         self._view.record_write(key, self._hints[key].head, result)
         return writes.after_applied(self._hints[key], result)

@@ -8,7 +8,7 @@ from raft.host.replica import Replica
 from raft.types import NO_REPLICA, GroupId
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import NO_STAMP, Base, Stamp, TrackKeys
+from shardkv.protocol.commands import NO_STAMP, BaseVersion, TrackKeys, WriteStamp
 from shardkv.server.group import GroupServer
 from shardkv.types import Row
 
@@ -24,10 +24,10 @@ class KeyState(NamedTuple):
     """A state of a key, as a node knows it."""
 
     value: bytes | None
-    base: Base
+    base: BaseVersion
     changed_at: int | None
     """The version of the key's last put or delete, or an upper bound; None if it is unknown."""
-    stamp: Stamp = NO_STAMP
+    stamp: WriteStamp = NO_STAMP
     """The stamp of the write that produced this state, if it is known."""
 
     def or_newer(self, other: "KeyState | None") -> "KeyState":
@@ -54,9 +54,9 @@ class Replicas:
         rows, shard = server.replica.store.reader, server.routing(key)
         stamp = server.machine.last_writer(rows, shard, key, version)
         if version:
-            return KeyState(value, Base(version), version, stamp)
+            return KeyState(value, BaseVersion(version), version, stamp)
         horizon, last_delete = server.machine.delete_history(rows, shard, key)
-        return KeyState(None, Base(version, horizon), last_delete, stamp)
+        return KeyState(None, BaseVersion(version, horizon), last_delete, stamp)
 
     def may_have_leader(self, key: bytes) -> bool:
         """Return False only if a replica here knows that the key's group has no leader."""

@@ -19,7 +19,7 @@ from raft.disk.records import APPLICATION, UPGRADE_ADVICE
 from raft.errors import DataUnusable
 from raft.ports import Reader
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
-from shardkv.protocol.commands import NO_BASE, Base, Stamp
+from shardkv.protocol.commands import NO_BASE, BaseVersion, WriteStamp
 
 _FORMAT: Final = 2
 _CRC_BYTES: Final = 4
@@ -63,7 +63,7 @@ def decode_hints(row: bytes) -> KeyHints | None:
 
 def _decode_hint(fields: list[Any]) -> Hint:
     value, base, stamp, is_plain = fields
-    return Hint(value, Base(*base), Stamp(*stamp), is_plain)
+    return Hint(value, BaseVersion(*base), WriteStamp(*stamp), is_plain)
 
 
 def _decode_format_1(fields: list[Any]) -> KeyHints:
@@ -73,7 +73,7 @@ def _decode_format_1(fields: list[Any]) -> KeyHints:
         # stored, so the write conflicts again and becomes another sibling.
         return KeyHints(head=Hint(later[0] if later else value, NO_BASE), since_ms=since_ms)
     # A plain write is the command that 0.3.0 sent, so the group recognizes its ID.
-    head = Hint(value, Base(version), is_plain=not sibling)
+    head = Hint(value, BaseVersion(version), is_plain=not sibling)
     return KeyHints(
         head=head,
         sibling=sibling,

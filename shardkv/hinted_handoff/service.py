@@ -7,8 +7,8 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.hinted_handoff.queue import HintedWriteQueue
-from shardkv.protocol.admin import Nothing, rpc_handler
-from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
+from shardkv.protocol.admin import Empty, rpc_handler
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import (
     HINT,
     HINT_2,
@@ -37,9 +37,9 @@ class HintedHandoffService:
     def serve(self, transport: Transport) -> None:
         for method in (HINT, HINT_2):
             transport.serve(method, partial(self.handle_request, method=method))
-        transport.serve(HINT_STATUS, rpc_handler(Nothing, self.status))
+        transport.serve(HINT_STATUS, rpc_handler(Empty, self.status))
 
-    async def status(self, _: Nothing) -> HintQueueStatus:
+    async def status(self, _: Empty) -> HintQueueStatus:
         """Describe this node's hinted writes."""
         self._refuse_if_stopping()
         return self._hint_queue.status()
@@ -82,8 +82,8 @@ class HintedHandoffService:
         key: bytes,
         value: bytes | None,
         seconds: float,
-        own_base: Base = NO_BASE,
-        stamp: Stamp = NO_STAMP,
+        own_base: BaseVersion = NO_BASE,
+        stamp: WriteStamp = NO_STAMP,
     ) -> HintedReply | None:
         """Execute a request on this node, like `HintNodes.request`.
 

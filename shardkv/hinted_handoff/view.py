@@ -23,7 +23,7 @@ from shardkv.errors import ShardKVError, Unavailable
 from shardkv.hinted_handoff.replicas import KeyState, Replicas
 from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
-from shardkv.protocol.commands import NO_STAMP, Base, Stamp
+from shardkv.protocol.commands import NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import (
     HINT_2,
     HintedOp,
@@ -64,7 +64,7 @@ class NodeView:
         self._recent_bytes = 0
 
     async def key_state(
-        self, key: bytes, seconds: float = REMOTE_READ_SECONDS, reader: Stamp = NO_STAMP
+        self, key: bytes, seconds: float = REMOTE_READ_SECONDS, reader: WriteStamp = NO_STAMP
     ) -> KeyState:
         """Return the newest state of a key that this node can find.
 
@@ -86,7 +86,7 @@ class NodeView:
         return found.or_newer(self._recent.get(key))
 
     async def read(
-        self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool
+        self, key: bytes, seconds: float, reader: WriteStamp, *, has_quorum: bool
     ) -> KeyState:
         """Like `key_state`, but without a local replica, confirm a cached write with the group."""
         found = await self.key_state(key, seconds, reader)
@@ -98,7 +98,7 @@ class NodeView:
                     return found if reader.writer else _state_from_row(row)
         return found
 
-    def record_write(self, key: bytes, write: Hint, result: Base) -> None:
+    def record_write(self, key: bytes, write: Hint, result: BaseVersion) -> None:
         """Remember that a write through this node left the key in this state."""
         self._evict(key)
         self._recent[key] = KeyState(write.value, result, result.position, write.stamp)
@@ -111,7 +111,7 @@ class NodeView:
         if state is not None:
             self._recent_bytes -= size_of(key, len(state.value or b""))
 
-    async def _read_remote(self, key: bytes, seconds: float, reader: Stamp) -> KeyState:
+    async def _read_remote(self, key: bytes, seconds: float, reader: WriteStamp) -> KeyState:
         """Read a key from any node that has a replica of it."""
         old_nodes: set[Address] = set()
         try:
@@ -130,7 +130,7 @@ class NodeView:
             ) from None
 
     async def _peek_any(
-        self, key: bytes, reader: Stamp, old_nodes: set[Address]
+        self, key: bytes, reader: WriteStamp, old_nodes: set[Address]
     ) -> KeyState | None:
         """Query the members of the key's group, the leader first, and return the first result.
 
@@ -159,7 +159,7 @@ class NodeView:
         return None
 
     async def _peek(
-        self, node: Address, key: bytes, reader: Stamp, delay: float, old_nodes: set[Address]
+        self, node: Address, key: bytes, reader: WriteStamp, delay: float, old_nodes: set[Address]
     ) -> KeyState | None:
         await asyncio.sleep(delay)
         peek = HintedRequest(HintedOp.PEEK, key, None, 1, stamp=reader)
@@ -174,7 +174,7 @@ class NodeView:
         except (RpcError, BadFrame):
             return None  # another member may respond
         if reply.status is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
-            return KeyState(reply.value, reply.base, reply.changed_at, Stamp(reader.writer, 0))
+            return KeyState(reply.value, reply.base, reply.changed_at, WriteStamp(reader.writer, 0))
         return (
             KeyState(reply.value, reply.base, reply.changed_at)
             if reply.status is HintedStatus.DONE
@@ -188,4 +188,4 @@ def size_of(key: bytes, value_bytes: int) -> int:
 
 
 def _state_from_row(row: Row) -> KeyState:
-    return KeyState(row.value, Base(row.version), row.version or None)
+    return KeyState(row.value, BaseVersion(row.version), row.version or None)

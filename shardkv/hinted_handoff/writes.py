@@ -40,7 +40,7 @@ ignores stamps and cannot detect that an absent key was created and deleted.
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from shardkv.protocol.commands import NO_STAMP, Base, Stamp
+from shardkv.protocol.commands import NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import sibling_id, sibling_prefix
 from shardkv.types import SessionId
 
@@ -57,8 +57,8 @@ class Hint(NamedTuple):
 
     value: bytes | None
     """The value to write, or None to delete the key."""
-    base: Base
-    stamp: Stamp = NO_STAMP
+    base: BaseVersion
+    stamp: WriteStamp = NO_STAMP
     is_plain: bool = False
     """Whether only the version is compared. Hints that 0.3.0 stored have no horizon."""
 
@@ -108,7 +108,7 @@ def with_dedup_id(hints: KeyHints, dedup_id: DedupId) -> KeyHints:
     return replace(hints, dedup_id=dedup_id)
 
 
-def after_applied(hints: KeyHints, result: Base) -> KeyHints | None:
+def after_applied(hints: KeyHints, result: BaseVersion) -> KeyHints | None:
     """Return the queue after the head was applied and left the key in state `result`."""
     if hints.later is None:
         return None

@@ -20,8 +20,8 @@ from shardkv.admin.compaction import compact_nodes, compaction_report
 from shardkv.admin.configuration import (
     GID_MAX,
     NODES_PER_GROUP_MAX,
-    GroupIsElsewhere,
-    TooFewCopies,
+    GroupExistsElsewhere,
+    TooFewReplicas,
     UnknownNode,
 )
 from shardkv.admin.operator import MembersRefused
@@ -105,9 +105,9 @@ class ActionHandlers:
         log.warning("operator action requested over HTTP: %s", action, extra={"by": request.client})
         try:
             return json_reply(await act(node, given))
-        except (ConfigError, UnknownNode, GroupIsElsewhere) as error:
+        except (ConfigError, UnknownNode, GroupExistsElsewhere) as error:
             raise BadRequest(str(error)) from None
-        except (MembersRefused, TooFewCopies) as error:
+        except (MembersRefused, TooFewReplicas) as error:
             raise Problem(409, "change-refused", str(error)) from None
 
     async def _join(self, node: RunningNode, given: Fields) -> Fields:

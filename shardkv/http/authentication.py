@@ -5,7 +5,7 @@ from typing import Final
 
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import ANYBODY, User
-from shardkv.errors import NotLoggedIn, Unavailable
+from shardkv.errors import Unauthenticated, Unavailable
 from shardkv.http.browser_origin import is_forwarded
 from shardkv.http.login import UiSessions
 from shardkv.http.message import Request
@@ -53,7 +53,7 @@ class RequestAuthenticator:
         ):
             user = ui_user  # `GET /set` is excluded because following a link would write.
         elif not peer.is_certified:
-            raise NotLoggedIn
+            raise Unauthenticated
         else:
             # Ignore a proxy's certificate, or every client behind the proxy would get its identity.
             names = () if is_forwarded(headers) else peer.names

@@ -12,7 +12,7 @@ from email.utils import formatdate
 from typing import Final, NamedTuple
 
 from shardkv.client.recipes.files import STEP_SECONDS, FileInfo, FileReader
-from shardkv.errors import RequestNameReused, ShardKVError, VersionMismatch
+from shardkv.errors import IdempotencyKeyReused, ShardKVError, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.http.conditions import (
     UNCONDITIONAL,
@@ -142,10 +142,10 @@ class FileHandlers:
             """Check the preconditions, and return the key version at which they hold.
 
             Raises:
-                RequestNameReused: A request with this idempotency key was already applied.
+                IdempotencyKeyReused: A request with this idempotency key was already applied.
             """
             if once is not None and await clerk.files.noted(key, once, timeout) is not None:
-                raise RequestNameReused
+                raise IdempotencyKeyReused
             state, version = await _current_state(clerk, key, timeout)
             _check_preconditions(condition, state)
             return version
@@ -164,7 +164,7 @@ class FileHandlers:
             # repeated.
             try:
                 if_version = await allowed(seconds)
-            except RequestNameReused:
+            except IdempotencyKeyReused:
                 assert once is not None, "only a request with an idempotency key can reuse one"
                 written = await _digest_of_body(request.body.pieces())
                 return await _replay_response(clerk, key, once, written, seconds)
@@ -179,7 +179,7 @@ class FileHandlers:
                 await out.write(piece)
             try:
                 version = await out.close()
-            except RequestNameReused:  # A concurrent duplicate of this request finished first.
+            except IdempotencyKeyReused:  # A concurrent duplicate of this request finished first.
                 assert once is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
                 return await _replay_response(clerk, key, once, written, seconds)
@@ -245,10 +245,10 @@ async def _replay_response(
     """Return the original response to a retried upload, whatever the key holds now.
 
     Raises:
-        RequestNameReused: The original request had different content.
+        IdempotencyKeyReused: The original request had different content.
     """
     if await clerk.files.noted(key, once, seconds) != sent:
-        raise RequestNameReused
+        raise IdempotencyKeyReused
     state, version = await _current_state(clerk, key, seconds)
     return _upload_reply(sent, version if sent.digest.hex().encode() in state.tags else None)
 

@@ -22,7 +22,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from shardkv.errors import OutcomeUnknown, RequestNameReused, VersionMismatch
+from shardkv.errors import IdempotencyKeyReused, OutcomeUnknown, VersionMismatch
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, not_ready
 from shardkv.http.requests import header
@@ -65,7 +65,7 @@ class IdempotencyHeader(NamedTuple):
                 await clerk.batch((nothing,), once=self.old, timeout=timeout)
         except VersionMismatch:
             return self.once
-        except RequestNameReused:
+        except IdempotencyKeyReused:
             return self.old
         except OutcomeUnknown:
             raise not_ready(

@@ -24,7 +24,7 @@ from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Row
 
 KEEPALIVE_SECONDS: Final = 10.0
@@ -126,5 +126,5 @@ class KeyWatches:
 
 
 def _encode_event(change: Change) -> bytes:
-    document = row_document(Listed(change.key, change.version, change.value))
+    document = row_document(ListEntry(change.key, change.version, change.value))
     return b"event: change\ndata: %b\n\n" % encode_json(document)

@@ -34,7 +34,7 @@ from shardkv.http.requests import (
 )
 from shardkv.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 
 _PIECE_BYTES: Final = 16 * 1024
 """Lines are buffered until they reach this size, and then sent together."""
@@ -116,7 +116,7 @@ class ListHandler:
         )
         return json_reply({"count": keys})
 
-    async def _stream(self, rows: AsyncIterator[Listed]) -> StreamingReply:
+    async def _stream(self, rows: AsyncIterator[ListEntry]) -> StreamingReply:
         """Stream a list, fetching the first key up front so that an early error gets its status."""
         if self._streams >= LISTINGS_MAX:
             raise overloaded(LISTINGS_MAX, "streamed lists")
@@ -132,7 +132,7 @@ class ListHandler:
         self._streams -= 1
 
     async def _iter_lines(
-        self, first: Listed | None, rows: AsyncIterator[Listed]
+        self, first: ListEntry | None, rows: AsyncIterator[ListEntry]
     ) -> AsyncIterator[bytes]:
         count = 0
         lines: list[bytes] = []
@@ -157,7 +157,7 @@ class ListHandler:
         yield b"".join(lines)
 
 
-def _entry_json(row: Listed) -> dict[str, Any]:
+def _entry_json(row: ListEntry) -> dict[str, Any]:
     """Like `row_document`, but mark common prefixes. Outside listings, version 0 means absent."""
     document = row_document(row)
     if row.is_prefix:
@@ -165,7 +165,7 @@ def _entry_json(row: Listed) -> dict[str, Any]:
     return document
 
 
-def row_document(row: Listed) -> dict[str, Any]:
+def row_document(row: ListEntry) -> dict[str, Any]:
     """Return one list entry as a JSON object."""
     document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
     if row.value is not None:

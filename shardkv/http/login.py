@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from shardkv.access.table import User
 from shardkv.access.tokens import Credential, parse_token
-from shardkv.errors import NotLoggedIn, TokenExpired, WrongLogin
+from shardkv.errors import InvalidCredentials, TokenExpired, Unauthenticated
 from shardkv.http.browser_origin import PAGE_HEADER
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import Headers
@@ -64,7 +64,7 @@ class UiSessions:
         """Return the logged-in user of a request, or None if it has no valid login for `path`.
 
         Raises:
-            NotLoggedIn: The login's token has expired, which ends the session. This is not
+            Unauthenticated: The login's token has expired, which ends the session. This is not
                 `TokenExpired`, because the page shows its login form only for this error.
         """
         login = self._sessions.get(self._read_cookie(headers))
@@ -84,7 +84,7 @@ class UiSessions:
             return self._logins.authenticator.authenticate_locally(login.token)
         except TokenExpired as error:
             del self._sessions[self._read_cookie(headers)]
-            raise NotLoggedIn(str(error)) from None
+            raise Unauthenticated(str(error)) from None
 
     async def login(self, request: RequestContext) -> Reply:
         """Handle `POST /login`, which takes a user name and a password or token."""
@@ -97,7 +97,7 @@ class UiSessions:
         user = await self._logins.verify_login(given["name"], given["secret"], request.client)
         # A cluster without authentication accepts any login, but as the anonymous user.
         if user.name != given["name"]:
-            raise WrongLogin
+            raise InvalidCredentials
         request.principal.audit_login(user)
         cookie, page = self._new_secret(), self._new_secret()
         self._evict_logins()

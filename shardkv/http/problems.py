@@ -18,25 +18,25 @@ from shardkv.errors import (
     BatchTooLong,
     CheckFailed,
     DiskFull,
+    IdempotencyKeyReused,
     InvalidArgument,
+    InvalidCredentials,
     KeyTooLong,
-    NamesFull,
-    NotAllowed,
     NotANumber,
     NotEnoughReplicas,
-    NotLoggedIn,
     OutcomeUnknown,
     Overloaded,
-    RequestNameReused,
+    PermissionDenied,
     SequenceReused,
     ShardKVError,
+    TooManyIdempotencyKeys,
     TransactionTooLong,
+    Unauthenticated,
     ValueTooLong,
     VersionMismatch,
     WindowFull,
-    WrongLogin,
 )
-from shardkv.file_errors import FileDamaged, FileIsThere, IsAFile, NoSuchFile, NotAFile
+from shardkv.file_errors import FileDamaged, FileExists, IsAFile, NoSuchFile, NotAFile
 from shardkv.http.limits import RETRY_SECONDS
 from shardkv.node.error_types import error_type
 
@@ -192,11 +192,11 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(414, name, text)
         case InvalidArgument():
             return Problem(400, name, text)
-        case NotANumber() | IsAFile() | NotAFile() | RequestNameReused() | SequenceReused():
+        case NotANumber() | IsAFile() | NotAFile() | IdempotencyKeyReused() | SequenceReused():
             return Problem(409, name, text)
         case NoSuchFile():
             return Problem(404, name, text)
-        case FileIsThere() | VersionMismatch():
+        case FileExists() | VersionMismatch():
             return Problem(412, name, text)
         case FileDamaged():
             return Problem(500, name, text)
@@ -204,7 +204,7 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(507, name, text)
         case Overloaded():
             return Problem(429, name, text, retry_after(error.retry_seconds))
-        case NamesFull():
+        case TooManyIdempotencyKeys():
             return Problem(429, name, text, retry_after(IDEMPOTENCY_RETRY_SECONDS))
         case WindowFull():
             return Problem(429, name, text, retry_after())
@@ -212,11 +212,11 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(504, name, text)
         case OutcomeUnknown() | ChangeUnknown():
             return Problem(504, name, f"{text}; check whether it was applied before retrying")
-        case WrongLogin():
+        case InvalidCredentials():
             return Problem(401, name, text, _INVALID_TOKEN)
-        case NotLoggedIn():
+        case Unauthenticated():
             return Problem(401, name, text, AUTH_CHALLENGE)
-        case NotAllowed():
+        case PermissionDenied():
             return Problem(403, name, text, _INSUFFICIENT_SCOPE)
         case ConfigChanged() | ChangeRefused():
             return Problem(409, name, text)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.types import Living, Row
+from shardkv.types import Row, RowWithTtl
 
 Headers = tuple[tuple[bytes, bytes], ...]
 
@@ -143,7 +143,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
     return Reply(200, body.encode(), (*_JSON_HEADERS, *etag(row.version), VARY_ACCEPT))
 
 
-def row_with_ttl_reply(key: bytes, row_with_ttl: Living, form: str) -> Reply:
+def row_with_ttl_reply(key: bytes, row_with_ttl: RowWithTtl, form: str) -> Reply:
     """Return the response of `row_reply` with the remaining TTL in seconds.
 
     The TTL is in the JSON field `ttl` and in the `Shardkv-Ttl` header. The header is omitted if the

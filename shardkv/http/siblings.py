@@ -22,7 +22,7 @@ from shardkv.http.requests import (
 )
 from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 
 _SEEN_MISSING: Final = "the query parameter seen is missing; get its value from GET /copies/KEY"
 
@@ -51,7 +51,7 @@ class SiblingHandlers:
         """Handle `GET /copies/{key}`: return the key and its siblings."""
         key, timeout = parse_key_request(request)
         found = await read_siblings(self._clerk(request.principal), key, timeout)
-        own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
+        own = row_document(ListEntry(key=key, version=found.row.version, value=found.row.value))
         copies = [
             row_document(copy) | ({"deletion": True} if copy.is_deletion else {})
             for copy in found.copies

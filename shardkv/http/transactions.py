@@ -47,8 +47,8 @@ from shardkv.http.requests import (
 )
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.protocol.lists import Listed
-from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
+from shardkv.protocol.lists import ListEntry
+from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted
 
@@ -187,15 +187,17 @@ class TransactionHandlers:
         fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
         await request.principal.ensure_authorized()
-        documents = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
+        documents = [
+            row_document(ListEntry(key, row.version, row.value)) for key, row in rows.items()
+        ]
         return json_reply({"keys": documents})
 
 
-def _parse_checks(value: object, what: str) -> tuple[Checked, ...]:
+def _parse_checks(value: object, what: str) -> tuple[TxnCheck, ...]:
     return tuple([_parse_check(at, one) for at, one in enumerate(_parse_list(value, what))])
 
 
-def _parse_check(at: int, value: object) -> Checked:
+def _parse_check(at: int, value: object) -> TxnCheck:
     """Parse the check at index `at`. The field that accompanies the key determines its type."""
     try:
         if type(value) is not dict:
@@ -218,11 +220,11 @@ def _parse_check(at: int, value: object) -> Checked:
         raise BadRequest(f"check {at}: {error.detail}") from None
 
 
-def _parse_writes(value: object, what: str) -> tuple[Written, ...]:
+def _parse_writes(value: object, what: str) -> tuple[TxnWrite, ...]:
     return tuple([_parse_write(at, one) for at, one in enumerate(_parse_list(value, what))])
 
 
-def _parse_write(at: int, value: object) -> Written:
+def _parse_write(at: int, value: object) -> TxnWrite:
     if type(value) is not dict or value.get("op") != "add":
         return operation(at, value)
     try:

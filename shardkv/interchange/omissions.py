@@ -5,7 +5,7 @@ from enum import Enum
 from typing import Final
 
 from shardkv.protocol import internal_keys
-from shardkv.protocol.internal_keys import Form, Verdict, form_of
+from shardkv.protocol.internal_keys import KeyFormat, RowKind, form_of
 
 
 class Omission(Enum):
@@ -24,7 +24,7 @@ class Omission(Enum):
     EXISTING = "keys that already exist"
 
 
-OMISSIONS: Final[dict[Form, Omission]] = {
+OMISSIONS: Final[dict[KeyFormat, Omission]] = {
     # A chunk must keep the TTL that the writer or the garbage collector of its file gave it.
     internal_keys.FILE_ROW: Omission.CHUNKS,
     # Subscribers would receive an imported message again.
@@ -43,7 +43,7 @@ OMISSIONS: Final[dict[Form, Omission]] = {
 def omission_of(key: bytes, value: bytes, ttl: float | None) -> Omission | None:
     """Return why a row is never exported or imported by itself, or None if it may be."""
     form = form_of(key)
-    if form is None or form.classify(key, value, ttl is not None) is not Verdict.INTERNAL:
+    if form is None or form.classify(key, value, ttl is not None) is not RowKind.INTERNAL:
         return None
     return OMISSIONS[form]
 

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, RETIRED, ConfigNumber, ShardConfig, ShardId, View
-from shardkv.protocol.commands import Abandoned
+from shardkv.protocol.commands import AbandonTransfer
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -48,8 +48,8 @@ async def plan_abandon(
     migrating: MigratingShards,
     feed: ConfigFeed,
     applied_config_of: Callable[[GroupId], Awaitable[int]],
-) -> Abandoned | None:
-    """Return the `Abandoned` command to propose, or None if the caller must retry later.
+) -> AbandonTransfer | None:
+    """Return the `AbandonTransfer` command to propose, or None if the caller must retry later.
 
     The result is None while information is missing or an earlier owner has not caught up.
 
@@ -65,7 +65,7 @@ async def plan_abandon(
         return None
     lost = [(shard, record.phase) for shard, record in migrating if record.peer in config.abandoned]
     if any(phase is not Phase.ARRIVING for _, phase in lost):
-        return Abandoned(encode_config(config), arriving=False)
+        return AbandonTransfer(encode_config(config), arriving=False)
     owners: dict[GroupId, None] = {}
     for shard, _ in lost:
         owner = await _last_live_owner(shard, number, feed)
@@ -75,7 +75,7 @@ async def plan_abandon(
     for owner in owners:
         if owner not in (gid, NO_GROUP) and await applied_config_of(owner) < number:
             return None
-    return Abandoned(encode_config(config), arriving=True)
+    return AbandonTransfer(encode_config(config), arriving=True)
 
 
 async def _find_abandoning_config(

@@ -56,8 +56,8 @@ from shardkv.protocol.commands import (
     Configure,
     Drop,
     Freeze,
-    Renew,
-    Restart,
+    RecoverMigration,
+    RestartTransfer,
     cursor_counter,
 )
 from shardkv.protocol.kv import BadFrame
@@ -116,7 +116,7 @@ def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
 
 def _is_unserved(reply: migration.PullReply) -> bool:
     """Return whether the source has stopped serving the shard, because it froze or dropped it."""
-    return reply.end is not None or reply.code is Code.OLD
+    return reply.end is not None or reply.code is Code.STALE_CONFIG
 
 
 def _next_pull(pull: Pull, chunk: Chunk) -> Pull:
@@ -336,7 +336,7 @@ class MigrationDriver:
             case Freeze():
                 await self._server.key_expirer.record_time(step.shard)
                 return await self._propose(encode(await self._freeze_or_restart(step)))
-            case Restart() | Renew():
+            case RestartTransfer() | RecoverMigration():
                 return await self._propose(encode(step))
             case ConfirmTakeover():
                 return await self._confirm_takeover(step)
@@ -390,7 +390,7 @@ class MigrationDriver:
             if not batch:
                 return False
             last = batch[-1]
-            if last.code is Code.OLD:
+            if last.code is Code.STALE_CONFIG:
                 return await self._reset_lost_shard(pull)
             is_paced = self._note_urgency(pull, last)
             if last.end is None:
@@ -513,7 +513,9 @@ class MigrationDriver:
             "replica has those log entries; the shard starts empty unless a later owner has it",
             self._server.gid, pull.shard, pull.source,
         )  # fmt: skip
-        return await self._propose(encode(Renew(pull.shard, pull.number, recovered, arriving=True)))
+        return await self._propose(
+            encode(RecoverMigration(pull.shard, pull.number, recovered, arriving=True))
+        )
 
     def _is_usable(self, pull: Pull, reply: migration.PullReply) -> bool:
         """Return whether a reply lets the transfer make progress."""
@@ -521,7 +523,7 @@ class MigrationDriver:
             return matches_pull(pull, reply.chunk)
         if reply.end is not None:
             return True
-        return reply.code is Code.OLD and self._recovery_config() is not None
+        return reply.code is Code.STALE_CONFIG and self._recovery_config() is not None
 
     async def _stage(self, pull: Pull, batch: _Batch) -> bool:
         """Propose the chunks of a batch, and the install if they complete the copy.
@@ -571,8 +573,8 @@ class MigrationDriver:
         self._level_failure = failure
         return not failure
 
-    async def _freeze_or_restart(self, freeze: Freeze) -> Freeze | Restart:
-        """Return `freeze` if the destination is pulling this transfer, and otherwise a `Restart`.
+    async def _freeze_or_restart(self, freeze: Freeze) -> Freeze | RestartTransfer:
+        """Return `freeze` if the destination is pulling this transfer, or else a restart.
 
         A transfer that cannot keep up with the write rate needs the freeze in order to finish. But
         if the destination is down or is pulling other shards first, a frozen shard would be
@@ -589,7 +591,7 @@ class MigrationDriver:
                 and self._peers.has_leader(destination)
             ):
                 return freeze
-        return Restart(freeze.shard, freeze.number, freeze.copy_id)
+        return RestartTransfer(freeze.shard, freeze.number, freeze.copy_id)
 
     async def _confirm_takeover(self, step: ConfirmTakeover) -> bool:
         """Query the shard's later owners, and propose `Drop` once one confirms the takeover.

@@ -14,13 +14,14 @@ ARRIVING               `Pull`: request the next chunk from any replica of the so
                        source's leader to freeze the shard if little is left. The reply then says
                        that the shard is frozen and where its change rows end. Propose `Install`
                        together with the last chunk.
-MOVING                 None, until the shard has too many change rows; then propose `Restart`.
-                       After `RESTARTS_MAX` restarts, propose `Freeze` instead, provided that the
-                       destination is pulling the shard.
+MOVING                 None, until the shard has too many change rows; then propose
+                       `RestartTransfer`. After `RESTARTS_MAX` restarts, propose `Freeze` instead,
+                       provided that the destination is pulling the shard.
 LEAVING                `ConfirmTakeover`: ask the owners since configuration n whether one of them
                        has taken over the shard in n or later. If so, propose `Drop`.
-MOVING or LEAVING, in  `Renew`, before any other step. This group may have lost its record of what
-a recovered group      it did with the shard, while others have acted on it (`transitions.renew`).
+MOVING or LEAVING, in  `RecoverMigration`, before any other step. This group may have lost its
+a recovered group      record of what it did with the shard, while others have acted on it
+                       (`transitions.renew`).
 No shard is migrating  `AdvanceConfig`: fetch the next configuration and propose `Configure`.
 =====================  ===========================================================================
 
@@ -39,8 +40,8 @@ that is further behind. Each transfer also finishes at any write rate: the numbe
 limited, so is the number of restarts while the destination is pulling, and after the last restart
 the shard is frozen.
 
-A source that has not yet learned of configuration n responds with OUT_OF_STEP. Retrying is correct,
-because a request with an unknown configuration number makes the source look for newer
+A source that has not yet learned of configuration n responds with TRANSFER_MISMATCH. Retrying is
+correct, because a request with an unknown configuration number makes the source look for newer
 configurations.
 """
 
@@ -50,7 +51,14 @@ from typing import NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardConfig, ShardId
 from shardkv.limits import CHANGE_ROWS_MAX, RESTARTS_MAX
-from shardkv.protocol.commands import Chunk, Freeze, Install, Renew, Restart, changes_cursor
+from shardkv.protocol.commands import (
+    Chunk,
+    Freeze,
+    Install,
+    RecoverMigration,
+    RestartTransfer,
+    changes_cursor,
+)
 from shardkv.statemachine.epochs import is_renewed
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -93,7 +101,13 @@ class StopWaiting(NamedTuple):
 
 
 MigrationStep: TypeAlias = (
-    Pull | Freeze | Restart | Renew | ConfirmTakeover | AdvanceConfig | StopWaiting
+    Pull
+    | Freeze
+    | RestartTransfer
+    | RecoverMigration
+    | ConfirmTakeover
+    | AdvanceConfig
+    | StopWaiting
 )
 
 
@@ -136,7 +150,7 @@ def _due_step(
         and record.phase is not Phase.ARRIVING
         and not is_renewed(record.copy_id)
     ):
-        return Renew(shard, record.number, recovered, arriving=False)
+        return RecoverMigration(shard, record.number, recovered, arriving=False)
     match record.phase:
         case Phase.ARRIVING:
             return Pull(shard, record.number, record.peer, record.copy_id, record.cursor)
@@ -145,7 +159,7 @@ def _due_step(
         case Phase.MOVING:
             if change_count(shard) <= changes_max:
                 return None
-            step = Restart if record.restarts < RESTARTS_MAX else Freeze
+            step = RestartTransfer if record.restarts < RESTARTS_MAX else Freeze
             return step(shard, record.number, record.copy_id)
     raise AssertionError((shard, record))
 

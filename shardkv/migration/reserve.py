@@ -14,7 +14,7 @@ from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.limits import MIB
 from shardkv.migration.peers import RPC_SECONDS
-from shardkv.protocol.placement import BEAT_3, StorageBeat
+from shardkv.protocol.placement import BEAT_3, StorageHeartbeat
 
 FREE_BYTES_MIN: Final = 1024 * MIB
 """The free space that a full member must confirm.
@@ -29,6 +29,9 @@ PERMIT_SECONDS: Final = 2.0
 async def have_reserve(transport: Transport, addresses: Sequence[str]) -> bool:
     """Return whether all these nodes confirm `FREE_BYTES_MIN`. Versions up to 0.5.0 never do."""
     beats = await asyncio.gather(
-        *[try_call(transport, to, BEAT_3, StorageBeat, seconds=RPC_SECONDS) for to in addresses]
+        *[
+            try_call(transport, to, BEAT_3, StorageHeartbeat, seconds=RPC_SECONDS)
+            for to in addresses
+        ]
     )
     return all(beat is not None and beat.volume.free_bytes >= FREE_BYTES_MIN for beat in beats)

@@ -35,20 +35,20 @@ from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     AGE_MS_MAX,
     SUPERSEDED,
+    Ack,
     ChangeMembers,
     CreateGroup,
     CreateReplica,
-    Done,
+    Empty,
     GroupCreated,
-    MembersChanging,
+    MemberChangeStarted,
     MembershipQuery,
     MembershipStatus,
     MemberStatus,
     NodeStatus,
-    Nothing,
     ReplicaStatus,
     ShardStatus,
-    Transfer,
+    TransferLeadership,
     rpc_handler,
 )
 from shardkv.protocol.fields import GID_MAX
@@ -106,16 +106,16 @@ class AdminService:
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers on `transport`."""
-        transport.serve(admin.STATUS, rpc_handler(Nothing, self.status))
+        transport.serve(admin.STATUS, rpc_handler(Empty, self.status))
         transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
         transport.serve(admin.CHANGE_MEMBERS, rpc_handler(ChangeMembers, self.change_members))
-        transport.serve(admin.TRANSFER, rpc_handler(Transfer, self.transfer_leadership))
+        transport.serve(admin.TRANSFER, rpc_handler(TransferLeadership, self.transfer_leadership))
         transport.serve(
             admin.MEMBERSHIP_STATUS, rpc_handler(MembershipQuery, self.membership_status)
         )
 
-    async def status(self, _: Nothing) -> NodeStatus:
+    async def status(self, _: Empty) -> NodeStatus:
         """Return the node's status from local state only."""
         return self.full_status()
 
@@ -150,7 +150,7 @@ class AdminService:
         log.info("group bootstrapped", extra={"gid": gid, "uuid": uuid.hex()})
         return GroupCreated(uuid)
 
-    async def create_replica(self, command: CreateReplica) -> Done:
+    async def create_replica(self, command: CreateReplica) -> Ack:
         """Create an empty replica with an ID that the group's log has just assigned."""
         self._check_boot_id(command.boot)
         gid, uuid = GroupId(command.gid), GroupUuid(command.uuid)
@@ -159,7 +159,7 @@ class AdminService:
         async with self._creating:
             existing = next((held for held in self._host.records() if held.gid == gid), None)
             if existing is not None and (existing.uuid, existing.replica) == (uuid, record.replica):
-                return Done()
+                return Ack()
             if existing is not None:
                 await self._delete_old_replica(existing, uuid)
             try:
@@ -168,7 +168,7 @@ class AdminService:
                 raise Refused("ALREADY_EXISTS", str(error)) from None
             await self._groups.start(gid)
         log.info("replica created", extra={"gid": gid, "replica": record.replica})
-        return Done()
+        return Ack()
 
     async def _delete_old_replica(self, existing: ReplicaRecord, uuid: GroupUuid) -> None:
         """Delete the local replica so that one with another ID can replace it.
@@ -193,7 +193,7 @@ class AdminService:
             )
         await self._host.drop_replica(existing.gid)
 
-    async def change_members(self, command: ChangeMembers) -> MembersChanging:
+    async def change_members(self, command: ChangeMembers) -> MemberChangeStarted:
         """Start a membership change.
 
         New nodes join as learners and are promoted once they have caught up. Only then are the
@@ -237,7 +237,7 @@ class AdminService:
                 "ABORTED",
                 "another membership change was committed first; check the status and retry",
             )
-        return MembersChanging(ids)
+        return MemberChangeStarted(ids)
 
     def _check_quorum(self, replica: Replica, adding: int, remove: Sequence[ReplicaId]) -> None:
         """Reject a change that would leave the group without a quorum of live voters.
@@ -282,7 +282,7 @@ class AdminService:
                 "the membership change was not committed in time; check the status and retry",
             ) from None
 
-    async def transfer_leadership(self, command: Transfer) -> Done:
+    async def transfer_leadership(self, command: TransferLeadership) -> Ack:
         """Transfer leadership to another voter, and return once this replica has stepped down.
 
         The response does not identify the new leader, so the caller must check.
@@ -299,7 +299,7 @@ class AdminService:
             if replica.core.transfer_target == NO_REPLICA:
                 raise Refused("ABORTED", "timed out transferring leadership to the target")
             await asyncio.sleep(POLL_SECONDS)
-        return Done()
+        return Ack()
 
     async def membership_status(self, request: MembershipQuery) -> MembershipStatus:
         """Return a replica's status in the committed membership.

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
-from raft.disk.dead_space import Piece
+from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
@@ -26,7 +26,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX
 from shardkv.datadir.node_directory import DATA_DATABASE, LOG_DATABASE, NodeDatabases
 from shardkv.errors import Closed, Unavailable
 from shardkv.node.compaction_policy import CHECK_SECONDS, CompactionPolicy
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.compaction import COMPACT, COMPACT_SECONDS, Compacted
 
 log = logging.getLogger("shardkv.compaction")
@@ -53,7 +53,7 @@ class Space(Protocol):
 
     async def estimate(self) -> SpaceEstimate: ...
 
-    async def compact(self, piece: Piece) -> int: ...
+    async def compact(self, piece: SizedRange) -> int: ...
 
 
 @dataclass(slots=True)
@@ -124,7 +124,7 @@ class Compactor:
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handler on `transport`."""
-        transport.serve(COMPACT, rpc_handler(Nothing, lambda _: self.compact()))
+        transport.serve(COMPACT, rpc_handler(Empty, lambda _: self.compact()))
 
     def start(self) -> None:
         self._task = start_supervised_task(
@@ -245,7 +245,7 @@ class Compactor:
         database.dead_bytes = sum(piece.dead for piece in survey.pieces)
         return survey
 
-    async def _compact(self, name: str, pieces: Sequence[Piece], *, requested: bool) -> None:
+    async def _compact(self, name: str, pieces: Sequence[SizedRange], *, requested: bool) -> None:
         """Compact pieces one at a time.
 
         An automatic compaction rests after each piece for as long as the piece took, because

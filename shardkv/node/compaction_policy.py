@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from raft.disk.dead_space import Piece
+from raft.disk.dead_space import SizedRange
 from shardkv.limits import MIB
 
 CHECK_SECONDS: Final = 10.0
@@ -82,7 +82,9 @@ class CompactionPolicy:
         is_due = self._changed or (self._held_back and now >= self._futile_until)
         return is_due and now >= self._survey_from
 
-    def choose_pieces(self, now: float, pieces: Sequence[Piece], cpu_seconds: float) -> list[Piece]:
+    def choose_pieces(
+        self, now: float, pieces: Sequence[SizedRange], cpu_seconds: float
+    ) -> list[SizedRange]:
         """Record a survey, and return the pieces to compact, with the least live data first."""
         self._changed = self._held_back = False
         self._postponed_at = inf

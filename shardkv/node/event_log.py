@@ -50,7 +50,7 @@ from shardkv.healing.decision_events import DecisionEvents
 from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message
 from shardkv.node.migration_monitor import MigrationMonitor
 from shardkv.protocol import admin
-from shardkv.protocol.admin import Done, Nothing, rpc_handler
+from shardkv.protocol.admin import Ack, Empty, rpc_handler
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.events import (
     EVENTS,
@@ -153,15 +153,15 @@ class EventRecorder:
     def serve(self) -> None:
         """Register the RPCs that receive events from other nodes and list them."""
 
-        async def receive_events(recent: RecentEvents) -> Done:
+        async def receive_events(recent: RecentEvents) -> Ack:
             self._record_events(recent.events)
-            return Done()
+            return Ack()
 
-        async def events(_: Nothing) -> Events:
+        async def events(_: Empty) -> Events:
             return Events(tuple(map(encode_event, self.events.after(0))))
 
         self._context.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
-        self._context.transport.serve(EVENTS, rpc_handler(Nothing, events))
+        self._context.transport.serve(EVENTS, rpc_handler(Empty, events))
         self._context.transport.serve(SHARE_EVENTS, rpc_handler(SharedEvents, self._handle_shared))
         self._context.transport.serve(SENT_BYTES, rpc_handler(SentBytesRequest, self._handle_sent))
 
@@ -194,7 +194,7 @@ class EventRecorder:
         if self.events.add([event], self._context.format_time(ago)):
             self._outbox.add(event, ago=ago, retain=retain)
 
-    async def _handle_shared(self, shared: SharedEvents) -> Done:
+    async def _handle_shared(self, shared: SharedEvents) -> Ack:
         try:
             events = [(from_message(message), message.ago_ms) for message in shared.events]
         except ValueError as error:
@@ -202,7 +202,7 @@ class EventRecorder:
         for event, ago_ms in events:
             ago = min(ago_ms / 1000, 2 * RETAIN_SECONDS)
             self.events.add([event], self._context.format_time(ago))
-        return Done()
+        return Ack()
 
     async def _handle_sent(self, request: SentBytesRequest) -> SentBytesReply:
         first = self._context.feed.first_view

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.diagnosis.events import Event, encode_event
-from shardkv.protocol.admin import Done
+from shardkv.protocol.admin import Ack
 from shardkv.protocol.events import SHARE_EVENTS, SharedEvent, SharedEvents
 
 BACKLOG_MAX: Final = 100
@@ -67,7 +67,7 @@ class EventOutbox:
         now = self._loop.time()
         request = SharedEvents(tuple([_to_message(e.event, now - e.at) for e in entries]))
         reply = await try_call(
-            self._transport, to, SHARE_EVENTS, Done, request, seconds=CALL_SECONDS
+            self._transport, to, SHARE_EVENTS, Ack, request, seconds=CALL_SECONDS
         )
         if reply is not None:
             for entry in entries:

@@ -36,13 +36,13 @@ from shardkv.errors import (
     Closed,
     DiskFull,
     InvalidArgument,
-    NamesFull,
-    NotAllowed,
-    NotLoggedIn,
     NotOneShard,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
     ShardKVError,
+    TooManyIdempotencyKeys,
+    Unauthenticated,
     Unavailable,
     ValueTooLong,
     VersionMismatch,
@@ -58,7 +58,7 @@ from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey, check_key
-from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
+from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Put
 from shardkv.types import Version as RowVersion
 
@@ -638,7 +638,7 @@ def _parse_operation(at: int, message: kv.BatchOperation) -> BatchOperation:
     raise error
 
 
-def _parse_write(at: int, message: kv.BatchOperation) -> Written:
+def _parse_write(at: int, message: kv.BatchOperation) -> TxnWrite:
     """Convert a transaction's write, which unlike a batch operation may be an addition."""
     if message.WhichOneof("write") != "add":
         return _parse_operation(at, message)
@@ -661,7 +661,7 @@ def _ttl(
     return message.ttl_seconds if message.HasField("ttl_seconds") else None
 
 
-def _parse_check(at: int, message: kv.Check) -> Checked:
+def _parse_check(at: int, message: kv.Check) -> TxnCheck:
     """Convert a transaction's check. Raise `InvalidArgument` if it is unknown or invalid."""
     match message.WhichOneof("is"):
         case "version":
@@ -717,9 +717,9 @@ def _transport_error(error: ShardKVError) -> RpcError:
                 "INVALID_ARGUMENT",
                 f"{error}; for larger values use PutFile, or PUT /files/KEY over HTTP",
             )
-        case NotLoggedIn():
+        case Unauthenticated():
             return Refused("UNAUTHENTICATED", str(error))
-        case NotAllowed():
+        case PermissionDenied():
             return Refused("PERMISSION_DENIED", str(error))
         case InvalidArgument():
             return Refused("INVALID_ARGUMENT", str(error))
@@ -727,7 +727,7 @@ def _transport_error(error: ShardKVError) -> RpcError:
             return Refused("NOT_FOUND", str(error))
         case VersionMismatch():
             return Refused("FAILED_PRECONDITION", str(error))
-        case Overloaded() | DiskFull() | NamesFull():
+        case Overloaded() | DiskFull() | TooManyIdempotencyKeys():
             return Refused("RESOURCE_EXHAUSTED", str(error))
         case OutcomeUnknown():
             return Unknown(str(error))

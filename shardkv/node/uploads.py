@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from shardkv.client.recipes.files import FileWriter, Opening
+from shardkv.client.recipes.files import FileOpening, FileWriter
 
 UPLOADS_MAX: Final = 64
 """Maximum number of concurrent uploads per node. Further uploads wait for a slot."""
@@ -26,7 +26,7 @@ class UploadSlots:
         self._files: dict[FileWriter, None] = {}
 
     @asynccontextmanager
-    async def acquire(self, opening: Opening[FileWriter]) -> AsyncIterator[FileWriter]:
+    async def acquire(self, opening: FileOpening[FileWriter]) -> AsyncIterator[FileWriter]:
         """Wait for a free slot, then open the file for writing."""
         async with self._slots, opening as out:
             self._files[out] = None

@@ -24,7 +24,7 @@ from shardkv import aio
 from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.client.discovery import find_cluster
-from shardkv.errors import NotLoggedIn, Unavailable
+from shardkv.errors import Unauthenticated, Unavailable
 from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
@@ -128,7 +128,7 @@ class ClusterStore:
         login.check(config.endpoints, self._tls)
         found = await self._discover()
         if credential == ANONYMOUS and found.is_protected:
-            raise NotLoggedIn
+            raise Unauthenticated
         shown = await login.credential_provider(found, self._tls)
         make_transport = partial(GrpcTransport, found.cluster, tls=self._tls, credential=shown)
         sender = GATEWAY_ITSELF if credential == ANONYMOUS else GATEWAY

@@ -8,8 +8,8 @@ A request must have exactly the fields of its class (`decode`). A reply may have
 (`decode_reply`), so a reply class can gain trailing fields that have defaults. Versions up to 0.4.0
 reject such replies; while they are supported, a new field still needs a new RPC.
 
-**Liveness checks** (`Beat`) are polled instead of pushed. The controller's leader calls every
-registered node once per second, so no other node needs to know the leader, and a single clock
+**Liveness checks** (`NodeHeartbeat`) are polled instead of pushed. The controller's leader calls
+every registered node once per second, so no other node needs to know the leader, and a single clock
 measures how long a node has been unresponsive. The reply also carries everything that self-healing
 needs for its decisions, about 100 bytes for each group that the node leads, so an idle cluster
 needs no other queries. The cost is 0.5 ms of CPU time per node per second, half of it on the
@@ -190,13 +190,13 @@ class ChangeMembers(NamedTuple):
     learners: int = 0  # 1 if `remove` lists learners; rejected if one has become a voter
 
 
-class MembersChanging(NamedTuple):
+class MemberChangeStarted(NamedTuple):
     """Reply that the change has started, with the replica IDs of the added nodes in order."""
 
     replicas: tuple[int, ...]
 
 
-class Transfer(NamedTuple):
+class TransferLeadership(NamedTuple):
     """Request to a group's leader to transfer leadership to another voter."""
 
     gid: int
@@ -218,11 +218,11 @@ class MembershipStatus(NamedTuple):
     status: str
 
 
-class Done(NamedTuple):
+class Ack(NamedTuple):
     """Reply that the request has been applied durably."""
 
 
-class Nothing(NamedTuple):
+class Empty(NamedTuple):
     """An empty message."""
 
 
@@ -493,7 +493,7 @@ class LedGroup(NamedTuple):
     followers: tuple[Follower, ...]
 
 
-class Beat(NamedTuple):
+class NodeHeartbeat(NamedTuple):
     """A node's reply to a liveness check."""
 
     node: str
@@ -524,27 +524,27 @@ class Utilization(NamedTuple):
     groups: tuple[GroupUtilization, ...]
 
 
-class FullBeat(NamedTuple):
+class FullHeartbeat(NamedTuple):
     """The reply to `BEAT_2`."""
 
-    beat: Beat
+    beat: NodeHeartbeat
     work: Utilization
     new: int  # 1 if the node has never held a replica
     location: str  # failure domains from largest to smallest, separated by "/"; "" if not set
     disk_used: int  # disk usage in thousandths
 
 
-class SilentNode(NamedTuple):
+class UnresponsiveNode(NamedTuple):
     """A node that does not respond."""
 
     node: str
     silent_ms: int
 
 
-class SilentNodes(NamedTuple):
-    """The request of `SILENT_NODES`. The reply is `Nothing`."""
+class UnresponsiveNodes(NamedTuple):
+    """The request of `SILENT_NODES`. The reply is `Empty`."""
 
-    nodes: tuple[SilentNode, ...]
+    nodes: tuple[UnresponsiveNode, ...]
 
 
 class NodeHealth(NamedTuple):

@@ -13,10 +13,10 @@
 - `ReadLog` -> a msgpack array of the replica's applied index and a *page*, which is an encoded
   array of `[index, term, kind, data]`. `OUT_OF_RANGE` means that the entries are gone. Added in
   0.6.0.
-- `RetainLogs` -> `Nothing`. The node delays compaction, within its own limits. Added in 0.6.0.
-- `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
-- `Nothing` -> `Nothing` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
-- `Nothing` -> `Nothing` (`POINT_DONE`). The same for a continuous backup's point. Added in 0.6.0.
+- `RetainLogs` -> `Empty`. The node delays compaction, within its own limits. Added in 0.6.0.
+- `Empty` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
+- `Empty` -> `Empty` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
+- `Empty` -> `Empty` (`POINT_DONE`). The same for a continuous backup's point. Added in 0.6.0.
 
 All of these RPCs are safe to retry, because none of them modifies any key.
 """

@@ -42,7 +42,7 @@ holder.
 from typing import Final, NamedTuple
 
 
-class Mark(NamedTuple):
+class ShardPosition(NamedTuple):
     """A state of a shard, identified by epoch and index. Marks sort in the order of the states."""
 
     epoch: int
@@ -56,5 +56,5 @@ class Mark(NamedTuple):
         return epoch > self.epoch or (epoch == self.epoch and applied >= self.index)
 
 
-NO_MARK: Final = Mark(0, 0)
+NO_MARK: Final = ShardPosition(0, 0)
 """The mark that every replica covers."""

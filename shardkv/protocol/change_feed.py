@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, KIB, SLOTS
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.fields import (
     array,
     blob,
@@ -44,8 +44,8 @@ from shardkv.protocol.fields import (
     uint,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
-from shardkv.protocol.lists import Listed, decode_listed
-from shardkv.protocol.reads import Refusal, decode_refusal
+from shardkv.protocol.lists import ListEntry, decode_listed
+from shardkv.protocol.reads import ReadRejection, decode_refusal
 from shardkv.types import Answer
 
 CHANGE_FEED: Final = "news"
@@ -67,7 +67,7 @@ class WatchPosition(NamedTuple):
     """A watch's position in a set of shards. A `mark` of None means from now on."""
 
     shards: Shards
-    mark: Mark | None
+    mark: ShardPosition | None
 
 
 class CaughtUp(NamedTuple):
@@ -109,7 +109,7 @@ class ChangeFeedReply(NamedTuple):
     leader: str = ""
     applied: int = 0
     parts: tuple[ShardChanges, ...] = ()
-    rows: tuple[Listed, ...] = ()
+    rows: tuple[ListEntry, ...] = ()
 
 
 def encode_feed_request(request: ChangeFeedRequest) -> bytes:
@@ -128,7 +128,7 @@ def _decode_position(row: Any) -> WatchPosition:
     return WatchPosition(_decode_shards(shards), _decode_mark(mark) if mark else None)
 
 
-_decode_mark: Final = array(Mark, uint("epoch"), uint("index"))
+_decode_mark: Final = array(ShardPosition, uint("epoch"), uint("index"))
 decode_feed_request: Final = message(
     ChangeFeedRequest, group_id, uint("config number"), uint("wait_ms", 0, WAIT_MS_MAX),
     blob("prefix", KEY_BYTES_MAX), flag("exact-key flag"),
@@ -159,7 +159,7 @@ def _decode_part(row: Any) -> ShardChanges:
     if result == [_HISTORY_LOST]:
         return ShardChanges(shards, HistoryLost())
     refusal = decode_refusal(result)
-    if isinstance(refusal, Refusal):
+    if isinstance(refusal, ReadRejection):
         raise BadFrame("a change feed response must not contain a replica read failure code")
     return ShardChanges(shards, refusal)
 

@@ -71,7 +71,7 @@ TOKEN_BYTES: Final = 16
 ONCE_BYTES_MAX: Final = 255
 """Maximum length of an idempotency key as supplied by the client."""
 PASS_TIME_MS_MAX: Final = 900 * 1000
-"""Maximum time that one `PassTime` adds to a shard's age, however long its leader was paused."""
+"""Maximum time that one `AdvanceShardAge` adds, however long the shard's leader was paused."""
 
 
 class IdempotencyKey(NamedTuple):
@@ -146,7 +146,7 @@ class Mutation(NamedTuple):
         return hash_.digest()
 
 
-class Base(NamedTuple):
+class BaseVersion(NamedTuple):
     """The state of a key that a hinted write may replace (`shardkv/hinted_handoff/writes.py`)."""
 
     version: Version
@@ -159,36 +159,36 @@ class Base(NamedTuple):
         """A number that is lower than the version of every later change to the key."""
         return self.version or self.horizon
 
-    def or_newer(self, other: "Base") -> "Base":
+    def or_newer(self, other: "BaseVersion") -> "BaseVersion":
         """Return the later of two states of one key. A deletion follows the version it deleted."""
         is_later = (other.position, not other.version) > (self.position, not self.version)
         return other if is_later else self
 
 
-class Stamp(NamedTuple):
+class WriteStamp(NamedTuple):
     """A stamp that orders one client's writes to one key, whichever nodes they pass through."""
 
     writer: int
     """A random ID; 0 if the client is unknown."""
     counter: int
 
-    def follows(self, other: "Stamp") -> bool:
+    def follows(self, other: "WriteStamp") -> bool:
         """Return whether both stamps are from the same known writer, and this one is later."""
         return self.writer != 0 and self.writer == other.writer and self.counter > other.counter
 
-    def is_covered_by(self, other: "Stamp") -> bool:
+    def is_covered_by(self, other: "WriteStamp") -> bool:
         """Return whether `other` is the same write, or a later one by the same known writer."""
         return self.writer != 0 and self.writer == other.writer and self.counter <= other.counter
 
-    def forked(self) -> "Stamp":
+    def forked(self) -> "WriteStamp":
         """Return this stamp with a new writer ID, which clients and nodes derive identically."""
         digest = blake2b(b"%d %d" % (self.writer, self.counter), digest_size=7).digest()
-        return Stamp(int.from_bytes(digest, "big") + 1, self.counter)
+        return WriteStamp(int.from_bytes(digest, "big") + 1, self.counter)
 
 
-NO_BASE: Final = Base(Version(0), 0)
+NO_BASE: Final = BaseVersion(Version(0), 0)
 """The base of a write whose node knows nothing about the key."""
-NO_STAMP: Final = Stamp(0, 0)
+NO_STAMP: Final = WriteStamp(0, 0)
 
 
 class HintedWrite(NamedTuple):
@@ -198,8 +198,8 @@ class HintedWrite(NamedTuple):
     the same writer. A `base` of None matches any state. A `value` of None deletes the key. The
     other fields are those of a `Mutation`.
 
-    The result is OK or VERSION_MISMATCH, with the key's resulting `Base` as its two facts. It is
-    SUPERSEDED if a later write by the same writer has already been applied.
+    The result is OK or VERSION_MISMATCH, with the key's resulting `BaseVersion` as its two facts.
+    It is SUPERSEDED if a later write by the same writer has already been applied.
     """
 
     shard: ShardId
@@ -208,8 +208,8 @@ class HintedWrite(NamedTuple):
     floor: int
     key: bytes
     value: bytes | None
-    base: Base | None
-    stamp: Stamp
+    base: BaseVersion | None
+    stamp: WriteStamp
 
     @property
     def op(self) -> Op:
@@ -336,7 +336,7 @@ class Addition(NamedTuple):
     """See `BatchWrite.ttl_ms`."""
 
 
-class Part(NamedTuple):
+class Participant(NamedTuple):
     """A transaction's checks and ordered writes in one shard."""
 
     shard: ShardId
@@ -353,7 +353,7 @@ class TransactionId(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """The digest under which the home shard's session records both `Commit` and `Settle`.
+        """The digest under which the home shard's session records `Commit` and `ResolveOutcome`.
 
         The ID alone is therefore enough to query the outcome of a transaction.
         """
@@ -389,7 +389,7 @@ class Commit(NamedTuple):
     session: SessionId
     seq: int
     floor: int
-    parts: tuple[Part, ...]
+    parts: tuple[Participant, ...]
     participants: tuple[ShardId, ...] = ()
     once: IdempotencyKey | None = None
 
@@ -460,7 +460,7 @@ class Finish(NamedTuple):
     committed: bool
 
 
-class Settle(NamedTuple):
+class ResolveOutcome(NamedTuple):
     """Ask a transaction's home shard for the outcome, aborting the transaction if it has none.
 
     The result is recorded under the sequence number of the `Commit`, so a late `Commit` can no
@@ -477,7 +477,7 @@ class Settle(NamedTuple):
         return TransactionId(self.shard, self.session, self.seq)
 
 
-class Forget(NamedTuple):
+class ForgetOutcomes(NamedTuple):
     """Delete the commit records of transactions that no participant holds any longer.
 
     `shard` is their home shard. With no IDs, the command only probes whether the group accepts this
@@ -488,7 +488,7 @@ class Forget(NamedTuple):
     ids: tuple[TransactionId, ...] = ()
 
 
-class At(NamedTuple):
+class WithShardTimes(NamedTuple):
     """A wrapper that adds shard clock times to a command that sets or renews TTLs.
 
     The leader wraps the command before proposing it (`statemachine/ttl_commands.py`).
@@ -501,7 +501,7 @@ class At(NamedTuple):
     command: bytes
 
 
-class Expire(NamedTuple):
+class ExpireKeys(NamedTuple):
     """Advance a shard's clock to `time`, and delete the keys that have expired by then.
 
     `limit` is the number of keys to examine, in the order of the expiration index. If it is 0, the
@@ -544,7 +544,7 @@ class RenewTtls(NamedTuple):
         return hasher.digest()
 
 
-class Raise(NamedTuple):
+class RaiseFeatureLevel(NamedTuple):
     """Raise the group's feature level, so that it accepts commands of this format from now on.
 
     It is proposed once every node can read the format (`server/feature_levels.py`).
@@ -584,7 +584,7 @@ class ExpireSessions(NamedTuple):
     idle: tuple[tuple[SessionId, int], ...]
 
 
-class PassTime(NamedTuple):
+class AdvanceShardAge(NamedTuple):
     """Add `ms` milliseconds, measured by the leader, to a shard's age.
 
     See `statemachine/idempotency.py`.
@@ -650,7 +650,7 @@ class Freeze(NamedTuple):
     copy_id: CopyId
 
 
-class Restart(NamedTuple):
+class RestartTransfer(NamedTuple):
     """Restart transfer `copy_id` because too many rows have changed since it started."""
 
     shard: ShardId
@@ -668,7 +668,7 @@ class Drop(NamedTuple):
     number: ConfigNumber
 
 
-class Abandoned(NamedTuple):
+class AbandonTransfer(NamedTuple):
     """Stop waiting for a group that a later configuration has abandoned."""
 
     config: bytes
@@ -681,7 +681,7 @@ class Abandoned(NamedTuple):
     """
 
 
-class Renew(NamedTuple):
+class RecoverMigration(NamedTuple):
     """Resolve the migration of a shard whose progress a recovered group may have lost.
 
     The group was recovered from a survivor that may have lacked log entries, and has not yet
@@ -697,11 +697,11 @@ class Renew(NamedTuple):
     """True for an incoming shard that the source has already dropped; false for an outgoing one."""
 
 
-TtlCommand: TypeAlias = At | Expire | RenewTtls
+TtlCommand: TypeAlias = WithShardTimes | ExpireKeys | RenewTtls
 """The commands that implement TTLs."""
-ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
+ShardStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
 """The commands that implement shard migration."""
-Transaction: TypeAlias = Commit | Prepare | Finish | Settle | Forget
+Transaction: TypeAlias = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes
 """The commands that implement transactions."""
 ClientRequest: TypeAlias = (
     Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
@@ -709,8 +709,9 @@ ClientRequest: TypeAlias = (
 )  # fmt: skip
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
-    ClientRequest | TtlCommand | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned
-    | Raise | ShardStep
+    ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys
+    | Configure | AbandonTransfer
+    | RaiseFeatureLevel | ShardStep
 )  # fmt: skip
 
 
@@ -722,7 +723,7 @@ def unlocks_keys(command: ClientRequest) -> bool:
     """
     if isinstance(command, Commit):
         return bool(command.participants)
-    return isinstance(command, Finish | Settle | Forget | RenewTtls)
+    return isinstance(command, Finish | ResolveOutcome | ForgetOutcomes | RenewTtls)
 
 
 # Limits that both clients and servers check
@@ -775,7 +776,7 @@ def check_batch(writes: Sequence[BatchWrite]) -> None:
 
 
 def check_transaction(
-    parts: Sequence[Part],
+    parts: Sequence[Participant],
     count_max: int = TRANSACTION_OPERATIONS_MAX,
     length_max: int = TRANSACTION_BYTES_MAX,
 ) -> int:

@@ -39,7 +39,7 @@ class SharedEvent(NamedTuple):
 
 
 class SharedEvents(NamedTuple):
-    """The request of `admin.share_events`. The reply is `Done`."""
+    """The request of `admin.share_events`. The reply is `Ack`."""
 
     events: tuple[SharedEvent, ...]
 

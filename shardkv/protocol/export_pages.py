@@ -18,7 +18,7 @@ from shardkv.protocol.fields import list_of, uint
 from shardkv.protocol.kv import message, pack
 from shardkv.protocol.lists import (
     REPLY_FIELDS,
-    Listed,
+    ListEntry,
     ListReply,
     check_progress,
     reply_fields,
@@ -27,8 +27,8 @@ from shardkv.protocol.lists import (
 LIST_EXPORT: Final = "list.export"
 
 
-class PermanentRow(Listed):
-    """A listed key that is known to have had no TTL. Any other `Listed` may have one."""
+class PermanentRow(ListEntry):
+    """A listed key that is known to have had no TTL. Any other `ListEntry` may have one."""
 
     __slots__ = ()
 

@@ -11,7 +11,7 @@ A Chunk uses format 5 if its source group is at feature level 5.
 from typing import Final
 
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.commands import Base, HintedWrite, Stamp, TrackKeys
+from shardkv.protocol.commands import BaseVersion, HintedWrite, TrackKeys, WriteStamp
 from shardkv.protocol.fields import (
     Codec,
     array,
@@ -30,8 +30,8 @@ FORMAT: Final = 5
 PREFIXES_MAX: Final = 128
 """Maximum number of prefixes in one `TrackKeys` command."""
 
-read_base: Final = array(Base, uint("version"), uint("horizon"))
-read_stamp: Final = array(Stamp, uint("writer"), uint("counter"))
+read_base: Final = array(BaseVersion, uint("version"), uint("horizon"))
+read_stamp: Final = array(WriteStamp, uint("writer"), uint("counter"))
 
 
 PLAIN: Final[tuple[Codec, ...]] = (

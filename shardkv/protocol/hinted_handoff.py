@@ -7,7 +7,7 @@ method         request and response
                [format, status, version, value or nil, node, reason]
 `keep.2`       as `keep`, followed by [version, horizon], [writer, counter];
                as `keep`, followed by [version, horizon], last change or nil
-`keep.about`   `Nothing`; `HintQueueStatus`, encoded as in `admin.py`
+`keep.about`   `Empty`; `HintQueueStatus`, encoded as in `admin.py`
 =============  ============================================================================
 
 Version 0.3.0 lacks `keep.2`, and earlier versions lack all three.
@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from shardkv.errors import BadCommand, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
-from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.fields import blob, decode_key, optional, string, uint
 from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
@@ -62,7 +62,7 @@ class HintedStatus(IntEnum):
     REFUSED = 4  # the write was not applied
     UNKNOWN = 5  # the write may have been applied
     SUPERSEDED = 6  # `keep.2` only: the client has a later write than this write or value
-    FORKED = 7  # `keep.2` only: like `HINTED`, and the write's stamp is now `Stamp.forked()`
+    FORKED = 7  # `keep.2` only: like `HINTED`, and the write's stamp is now `WriteStamp.forked()`
 
 
 class HintedRequest(NamedTuple):
@@ -72,9 +72,9 @@ class HintedRequest(NamedTuple):
     key: bytes
     value: bytes | None
     wait_ms: int
-    own_base: Base = NO_BASE
+    own_base: BaseVersion = NO_BASE
     """The state in which the client's own last write left the key."""
-    stamp: Stamp = NO_STAMP
+    stamp: WriteStamp = NO_STAMP
     """The stamp of this write; for a read, that of the client's last write."""
 
 
@@ -86,7 +86,7 @@ class HintedReply(NamedTuple):
     value: bytes | None = None
     node: str = ""
     reason: str = ""
-    base: Base = NO_BASE
+    base: BaseVersion = NO_BASE
     """The state that was read or written; for a hinted write, the state that it is based on."""
     changed_at: int | None = None
     """For a read, the version of the key's last put or delete, if the node knows it."""
@@ -104,7 +104,7 @@ class HintedWriteResult(NamedTuple):
 class Conflict(ShardKVError):
     """The key is no longer in the write's base state."""
 
-    def __init__(self, current: Base) -> None:
+    def __init__(self, current: BaseVersion) -> None:
         super().__init__(f"the key has changed; its version is {current.version}")
         self.current = current
 

@@ -32,7 +32,7 @@ SWEEPER_KEY: Final = b"\0\xffsweeper"
 """The gateway that creates this key sweeps orphaned segments. It expires when the next is due."""
 
 
-class Verdict(Enum):
+class RowKind(Enum):
     """What a row turns out to be."""
 
     USER = auto()
@@ -41,7 +41,7 @@ class Verdict(Enum):
     """The value or TTL is needed but unknown. For a home, other rows may be needed too."""
 
 
-class Form(NamedTuple):
+class KeyFormat(NamedTuple):
     """One form of key.
 
     Attributes:
@@ -59,7 +59,7 @@ class Form(NamedTuple):
     level: int
     pattern: re.Pattern[bytes]
     namespace: re.Pattern[bytes]
-    classify: Callable[[bytes, bytes | None, bool | None], Verdict]
+    classify: Callable[[bytes, bytes | None, bool | None], RowKind]
     original: Callable[[bytes], bytes | None] | None = None
 
     def is_named_by(self, prefix: bytes) -> bool:
@@ -67,37 +67,37 @@ class Form(NamedTuple):
         return self.namespace.fullmatch(prefix) is not None
 
 
-def _always_internal(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
-    return Verdict.INTERNAL
+def _always_internal(key: bytes, value: bytes | None, has_ttl: bool | None) -> RowKind:
+    return RowKind.INTERNAL
 
 
-def _never_internal(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
-    return Verdict.USER
+def _never_internal(key: bytes, value: bytes | None, has_ttl: bool | None) -> RowKind:
+    return RowKind.USER
 
 
-def _classify_claim(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
+def _classify_claim(key: bytes, value: bytes | None, has_ttl: bool | None) -> RowKind:
     if has_ttl is None:
-        return Verdict.UNDECIDED
-    return Verdict.INTERNAL if has_ttl else Verdict.USER
+        return RowKind.UNDECIDED
+    return RowKind.INTERNAL if has_ttl else RowKind.USER
 
 
-def _classify_segment(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
+def _classify_segment(key: bytes, value: bytes | None, has_ttl: bool | None) -> RowKind:
     if value is None:
-        return Verdict.UNDECIDED
-    return Verdict.INTERNAL if redis_segments.is_segment_value(value) else Verdict.USER
+        return RowKind.UNDECIDED
+    return RowKind.INTERNAL if redis_segments.is_segment_value(value) else RowKind.USER
 
 
-def _classify_home(key: bytes, value: bytes | None, has_ttl: bool | None) -> Verdict:
+def _classify_home(key: bytes, value: bytes | None, has_ttl: bool | None) -> RowKind:
     """The checksum proves nothing after a rename, and homes of older versions have none.
 
     The proof is then a head or a segment, which may be in another shard (see `UserLists`).
     """
     if value is None:
-        return Verdict.UNDECIDED
+        return RowKind.UNDECIDED
     if len(value) > KEY_BYTES_MAX:
-        return Verdict.USER
+        return RowKind.USER
     name = value or redis_segments.key_of_home(key)  # An import writes the value last.
-    return Verdict.INTERNAL if redis_segments.is_home_of(key, name) else Verdict.UNDECIDED
+    return RowKind.INTERNAL if redis_segments.is_home_of(key, name) else RowKind.UNDECIDED
 
 
 def _regex(pattern: bytes) -> re.Pattern[bytes]:
@@ -113,26 +113,26 @@ _HOMES: Final = rb"\{.*\}" + INFIX
 _SIBLINGS: Final = rb"[^{]*\{.+" + SIBLING
 _IN_HOMES: Final = _regex(_HOMES + rb"[0-9a-f]{0,16}(?:/[0-9]*)?")
 
-FILE_ROW: Final = Form(
+FILE_ROW: Final = KeyFormat(
     "file chunks and records", 7, _under(HIDDEN), _under(HIDDEN), _always_internal
 )
 """These can be gigabytes, so scans seek past `HIDDEN` instead of classifying each row."""
-PUBSUB_ROW: Final = Form(
+PUBSUB_ROW: Final = KeyFormat(
     "pub/sub messages and registrations", 7,
     _under(PUBSUB_PREFIX), _under(PUBSUB_PREFIX), _always_internal,
 )  # fmt: skip
-SWEEPER: Final = Form(
+SWEEPER: Final = KeyFormat(
     "the sweeper's key", 7, _regex(SWEEPER_KEY), _regex(SWEEPER_KEY), _always_internal
 )
-LOCK_CLAIM: Final = Form(
+LOCK_CLAIM: Final = KeyFormat(
     "lock claims", 7,
     _regex(_CLAIMS + b"[0-9a-f]{32}"), _regex(_CLAIMS + b"[0-9a-f]*"), _classify_claim,
 )  # fmt: skip
-SEGMENT: Final = Form(
+SEGMENT: Final = KeyFormat(
     "segments", 7, _regex(_HOMES + b"[0-9a-f]{16}/[0-9]{1,19}"), _IN_HOMES, _classify_segment
 )
-HOME: Final = Form("homes", 7, _regex(_HOMES + b"[0-9a-f]{16}"), _IN_HOMES, _classify_home)
-SIBLING_ROW: Final = Form(
+HOME: Final = KeyFormat("homes", 7, _regex(_HOMES + b"[0-9a-f]{16}"), _IN_HOMES, _classify_home)
+SIBLING_ROW: Final = KeyFormat(
     "siblings", 7, _regex(_SIBLINGS + b"[0-9a-f]{%d}" % (2 * ID_BYTES)),
     _regex(_SIBLINGS + b"[0-9a-f]*"), _never_internal, original_of,
 )  # fmt: skip
@@ -154,7 +154,7 @@ def are_ordinary(keys: Iterable[bytes]) -> bool:
     return not any(mark in text for mark in marks)
 
 
-def form_of(key: bytes) -> Form | None:
+def form_of(key: bytes) -> KeyFormat | None:
     """Return a key's form, or None for an ordinary key."""
     if (_OPEN_BRACE in key and _HAS_INFIX(key)) or key.startswith(_RESERVED):
         for form in FORMS:
@@ -165,11 +165,11 @@ def form_of(key: bytes) -> Form | None:
 
 def verdict_on(
     key: bytes, value: bytes | None, has_ttl: bool | None = None, *, prefix: bytes = b""
-) -> Verdict:
+) -> RowKind:
     """Classify a row. Rows whose namespace `prefix` names are reported as a user's."""
     form = form_of(key)
     if form is None or form.is_named_by(prefix):
-        return Verdict.USER
+        return RowKind.USER
     return form.classify(key, value, has_ttl)
 
 

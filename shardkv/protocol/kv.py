@@ -146,7 +146,7 @@ class FailureReason(IntEnum):
     NOT_LEADER = 101  # definitely not applied through this replica; retry on the leader
     UNKNOWN = 102  # proposed, but this replica cannot tell whether it will be applied
     BUSY = 103  # not applied: too many proposals are waiting to commit
-    NO_ROOM = 105  # not applied: free space is below the watermark on the leader or most voters
+    DISK_FULL = 105  # not applied: free space is below the watermark on the leader or most voters
     REPLY_FULL = 104  # the value of a Get does not fit in this reply; retry immediately
 
 
@@ -159,7 +159,7 @@ class TtlResult(NamedTuple):
     """Whether any key in the shard may have a TTL. If not, the other keys need not be queried."""
 
 
-class RowWithTtl(NamedTuple):
+class TtlRow(NamedTuple):
     """A key's value, version and remaining TTL.
 
     For an absent key, the value is None and the version is 0. `left_ms` is None if the key does not
@@ -180,10 +180,10 @@ class Denied(NamedTuple):
     reason: str
 
 
-Result: TypeAlias = Answer | Row | TtlResult | RowWithTtl | FailureReason | Denied
+Result: TypeAlias = Answer | Row | TtlResult | TtlRow | FailureReason | Denied
 """The result of one operation.
 
-A successful `Get` returns a `Row`, a `GetTtl` a `TtlResult`, and a `GetWithTtl` a `RowWithTtl`. A
+A successful `Get` returns a `Row`, a `GetTtl` a `TtlResult`, and a `GetWithTtl` a `TtlRow`. A
 failed read returns the same results as any other operation.
 """
 
@@ -402,7 +402,7 @@ def _encode_result(result: Result) -> tuple[object, ...]:
         return (_ROW, result.version, result.value)
     if isinstance(result, TtlResult):
         return (_TTL_RESULT, *result)
-    if isinstance(result, RowWithTtl):
+    if isinstance(result, TtlRow):
         return (_ROW_WITH_TTL, result.version, result.value, result.left_ms)
     if isinstance(result, Denied):
         return (DENIED, result.reason)
@@ -447,7 +447,7 @@ def _decode_result(row: Any) -> Result:
             integer("version", version),
             None if left is None else integer("remaining TTL", left),
         )
-        return _new(RowWithTtl, fields)
+        return _new(TtlRow, fields)
     if number == DENIED:
         return decode_denied(row)
     code = _CODES.get(number)

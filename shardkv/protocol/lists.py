@@ -40,7 +40,7 @@ from shardkv.limits import (
     PAGE_ROWS_MAX,
     VALUE_BYTES_MAX,
 )
-from shardkv.protocol.causal_tokens import NO_MARK, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
 from shardkv.protocol.fields import (
     array,
     blob,
@@ -54,7 +54,7 @@ from shardkv.protocol.fields import (
 )
 from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
-from shardkv.protocol.reads import AGE_MS_MAX, Refusal, decode_refusal, encode_refusal
+from shardkv.protocol.reads import AGE_MS_MAX, ReadRejection, decode_refusal, encode_refusal
 from shardkv.types import Answer, Version
 
 LIST: Final = "list"
@@ -63,7 +63,7 @@ ROW_OVERHEAD_BYTES: Final = 16
 _PART: Final = 200
 
 
-class Listed(NamedTuple):
+class ListEntry(NamedTuple):
     """A key and its state when its page was read. `value` is None in a keys-only list.
 
     In a listing with a delimiter, an entry may also be a common prefix; see `is_prefix`.
@@ -89,7 +89,7 @@ class ShardCursor(NamedTuple):
 
     shard: ShardId
     after: bytes | None
-    mark: Mark
+    mark: ShardPosition
 
 
 class ShardPage(NamedTuple):
@@ -99,7 +99,7 @@ class ShardPage(NamedTuple):
     more: bool
 
 
-Parts: TypeAlias = tuple[ShardPage | Answer | Refusal, ...]
+Parts: TypeAlias = tuple[ShardPage | Answer | ReadRejection, ...]
 
 
 class ListFrame(NamedTuple):
@@ -123,7 +123,7 @@ class ListReply(NamedTuple):
     config_number: int = 0
     applied: int = 0
     parts: Parts = ()
-    rows: tuple[Listed, ...] = ()
+    rows: tuple[ListEntry, ...] = ()
 
 
 def list_fields(frame: ListFrame) -> tuple[object, ...]:
@@ -137,7 +137,7 @@ def encode_list(frame: ListFrame) -> bytes:
 
 def _make_cursor(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
     # A list without a session shares one mark among all its shards.
-    return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NO_MARK)
+    return ShardCursor(shard, after, ShardPosition(epoch, index) if epoch or index else NO_MARK)
 
 
 LIST_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
@@ -172,7 +172,7 @@ def _decode_parts(rows: Any) -> Parts:
     """Decode the parts. Most are identical, so each is decoded only if it differs from the last."""
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         raise BadFrame("a reply must contain a list of shard results")
-    found: list[ShardPage | Answer | Refusal] = []
+    found: list[ShardPage | Answer | ReadRejection] = []
     last: Any = None
     for fields in rows:
         if not found or fields != last or type(fields[-1]) is not type(last[-1]):
@@ -183,7 +183,7 @@ def _decode_parts(rows: Any) -> Parts:
     return tuple(found)
 
 
-def _decode_part(fields: Any) -> ShardPage | Answer | Refusal:
+def _decode_part(fields: Any) -> ShardPage | Answer | ReadRejection:
     if type(fields) is list and len(fields) == 3 and fields[0] == _PART:
         return ShardPage(integer("epoch", fields[1]), _decode_more(fields[2]))
     return decode_refusal(fields)
@@ -197,7 +197,7 @@ def check_progress(reply: ListReply) -> None:
 
 _decode_more: Final = flag("more-rows flag")
 decode_listed: Final = array(
-    Listed, blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
+    ListEntry, blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
 )
 """The decoder for one row."""
 REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
@@ -205,3 +205,6 @@ REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
     list_of("rows", decode_listed, 0, PAGE_ROWS_MAX),
 )  # fmt: skip
 decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=check_progress)
+
+
+Listed = ListEntry  # the older name

@@ -5,7 +5,7 @@ They are encoded like the messages in `admin.py`.
 
 from typing import Final, NamedTuple
 
-from shardkv.protocol.admin import FullBeat
+from shardkv.protocol.admin import FullHeartbeat
 
 BEAT_3: Final = "admin.beat3"
 """Like `admin.beat2`, plus the capacity of the node's disk and the size of its shards."""
@@ -14,7 +14,7 @@ CHECK_PEERS: Final = "admin.check_peers"
 CHECK_DRAIN_MOVE: Final = "admin.check_drain_move"
 """Ask the controller's leader whether a move that `ctl drain` has chosen is safe."""
 PING: Final = "peer.ping"
-"""A call that both ports answer. The request is `Nothing`, and the reply is `Pong`."""
+"""A call that both ports answer. The request is `Empty`, and the reply is `Pong`."""
 
 
 class Volume(NamedTuple):
@@ -33,10 +33,10 @@ class GroupSize(NamedTuple):
     shard_bytes: tuple[tuple[int, int], ...]  # (shard, bytes), including migrating shards
 
 
-class StorageBeat(NamedTuple):
+class StorageHeartbeat(NamedTuple):
     """The reply to `BEAT_3`."""
 
-    full: FullBeat
+    full: FullHeartbeat
     volume: Volume
     sizes: tuple[GroupSize, ...]  # one for each data group that the node leads
     unused: tuple[int, ...]  # the unjoined groups whose local replica has never held a shard

@@ -41,7 +41,7 @@ from shardkv.protocol.lists import (
     LIST_BYTES_MAX,
     LIST_FIELDS,
     REPLY_FIELDS,
-    Listed,
+    ListEntry,
     ListFrame,
     ListReply,
     ShardPage,
@@ -129,7 +129,7 @@ class CountReply(NamedTuple):
 
     page: ListReply
     keys: int = 0
-    others: tuple[Listed, ...] = ()
+    others: tuple[ListEntry, ...] = ()
     """The rows that only `count.user` returns. They are not included in `keys`."""
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardkv.consistency import STALE_SECONDS_MAX
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.fields import (
     array,
     blob,
@@ -62,7 +62,7 @@ class ReadFailureReason(IntEnum):
     REPLY_FULL = 108  # the value does not fit in this reply; retry immediately
 
 
-class Refusal(NamedTuple):
+class ReadRejection(NamedTuple):
     """The reason for a rejected read, and an upper bound on the age of the replica's state."""
 
     failure: ReadFailureReason
@@ -80,10 +80,10 @@ class KeyRead(NamedTuple):
     """A key to read, and the session's mark for its shard."""
 
     key: bytes
-    mark: Mark
+    mark: ShardPosition
 
 
-Result: TypeAlias = ServedRow | Answer | Refusal | Denied
+Result: TypeAlias = ServedRow | Answer | ReadRejection | Denied
 
 
 class ReadFrame(NamedTuple):
@@ -115,7 +115,7 @@ def encode_read(frame: ReadFrame) -> bytes:
 
 
 def _make_key_read(key: bytes, epoch: int, index: int) -> KeyRead:
-    return KeyRead(key, Mark(epoch, index))
+    return KeyRead(key, ShardPosition(epoch, index))
 
 
 decode_read: Final = message(
@@ -147,19 +147,19 @@ _CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReason}
 
 
-def encode_refusal(result: Answer | Refusal) -> tuple[object, ...]:
-    if isinstance(result, Refusal):
+def encode_refusal(result: Answer | ReadRejection) -> tuple[object, ...]:
+    if isinstance(result, ReadRejection):
         return (result.failure, result.age_ms)
     return (result.code, *result.facts)
 
 
-def decode_refusal(row: Any) -> Answer | Refusal:
+def decode_refusal(row: Any) -> Answer | ReadRejection:
     if type(row) is not list or not 1 <= len(row) <= 5:
         raise BadFrame("a result must be an array that starts with its code")
     number, *facts = [integer("result field", field) for field in row]
     failure = _FAILURE_REASONS.get(number)
     if failure is not None and len(facts) == 1:
-        return Refusal(failure, facts[0])
+        return ReadRejection(failure, facts[0])
     code = _CODES.get(number)
     if code is None:
         raise BadFrame(f"invalid result: code {number} with {len(facts)} fields")

@@ -143,7 +143,7 @@ class GroupRecreated(NamedTuple):
     replica: int
 
 
-class Retire(NamedTuple):
+class RetireReplica(NamedTuple):
     """Request to delete a replica of a former group, whose gid now refers to another UUID."""
 
     gid: int
@@ -152,7 +152,7 @@ class Retire(NamedTuple):
     replica: int
 
 
-class Retired(NamedTuple):
+class ReplicaRetired(NamedTuple):
     """Reply that the replica was deleted durably."""
 
 

@@ -37,8 +37,8 @@ from shardkv.protocol.commands import (
     Commit,
     IdempotencyKey,
     Op,
-    Part,
-    Raise,
+    Participant,
+    RaiseFeatureLevel,
     check_transaction,
 )
 from shardkv.protocol.fields import (
@@ -72,7 +72,7 @@ _OPS: Final = {int(op): op for op in Op}
 _CHECKS: Final = {int(kind): kind for kind in CheckKind}
 
 
-def raise_fields(command: Raise) -> tuple[Any, ...]:
+def raise_fields(command: RaiseFeatureLevel) -> tuple[Any, ...]:
     return (command.level, RAISE)
 
 
@@ -108,9 +108,9 @@ def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]
     return [(_ADD, *write) if isinstance(write, Addition) else write for write in writes]
 
 
-def decode_raise(fields: list[Any]) -> Raise:
-    command_fields(fields, "Raise", 0)
-    return Raise(fields[0])
+def decode_raise(fields: list[Any]) -> RaiseFeatureLevel:
+    command_fields(fields, "RaiseFeatureLevel", 0)
+    return RaiseFeatureLevel(fields[0])
 
 
 def _decode_commit(fields: list[Any]) -> Commit:
@@ -166,7 +166,7 @@ def has_valid_sequence(session: Any, seq: Any, floor: Any) -> bool:
     )
 
 
-def decode_simple_parts(rows: Any) -> tuple[Part, ...] | None:
+def decode_simple_parts(rows: Any) -> tuple[Participant, ...] | None:
     """Decode the parts of a simple transaction, or return None if it is not simple or not valid.
 
     A simple transaction has only version checks and unconditional puts without a TTL, and lists its
@@ -174,7 +174,7 @@ def decode_simple_parts(rows: Any) -> tuple[Part, ...] | None:
     """
     if type(rows) is not list:
         return None
-    parts: list[Part] = []
+    parts: list[Participant] = []
     before, length, left = SLOTS, TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
     for row in rows:
         if type(row) is not list or len(row) != 3:
@@ -212,7 +212,7 @@ def decode_simple_parts(rows: Any) -> tuple[Part, ...] | None:
                 return None
             length -= len(key) + len(value)
             puts.append(_new(BatchWrite, (_OP_PUT, key, value, None, None)))
-        parts.append(_new(Part, (shard, tuple(compared), tuple(puts))))
+        parts.append(_new(Participant, (shard, tuple(compared), tuple(puts))))
     return tuple(parts) if parts and left >= 0 and length >= 0 else None
 
 
@@ -236,9 +236,9 @@ def _decode_once(once: Any, shards: Sequence[ShardId], participants: Any) -> Ide
     return decode_idempotency_key(once)
 
 
-def _decode_part(row: Any, version: int) -> Part:
+def _decode_part(row: Any, version: int) -> Participant:
     shard, checks, writes = expect_fields(row, "part", 3)
-    return Part(shard_id(shard), *checks_and_writes(checks, writes, version))
+    return Participant(shard_id(shard), *checks_and_writes(checks, writes, version))
 
 
 def checks_and_writes(
@@ -311,7 +311,7 @@ def _unsupported(what: str) -> StopReplica:
 
 
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
-    Raise: raise_fields,
+    RaiseFeatureLevel: raise_fields,
     Commit: commit_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {

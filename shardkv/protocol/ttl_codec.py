@@ -29,14 +29,14 @@ from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     WHOLE_SECOND_MS,
     Addition,
-    At,
     BatchWrite,
     ClientRequest,
     Commit,
-    Expire,
+    ExpireKeys,
     Prepare,
     RenewTtls,
     TtlCommand,
+    WithShardTimes,
     check_ttl,
 )
 from shardkv.protocol.fields import (
@@ -100,23 +100,23 @@ def _sets_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
 
 
 def without_time(command: bytes) -> bytes:
-    """Return a logged command as the client sent it, removing the `At` wrapper if there is one."""
+    """Return a logged command as the client sent it, without a `WithShardTimes` wrapper."""
     if not command.startswith(_AT_HEAD):
         return command
     unwrapped: bytes = msgpack.unpackb(command)[-1]
     return unwrapped
 
 
-def _at_fields(command: At) -> tuple[Any, ...]:
+def _at_fields(command: WithShardTimes) -> tuple[Any, ...]:
     return (FORMAT, AT, *command)
 
 
-def _decode_at(fields: list[Any]) -> At:
-    times, wall, command = command_fields(fields, "At", 3)
+def _decode_at(fields: list[Any]) -> WithShardTimes:
+    times, wall, command = command_fields(fields, "WithShardTimes", 3)
     if type(times) is not list or len(times) > SLOTS:
         raise BadCommand("times must be a list with at most one entry per shard")
     pairs = [_expect_pair(each, "a shard and its time") for each in times]
-    return At(
+    return WithShardTimes(
         tuple([(shard_id(shard), integer("time", time, 0)) for shard, time in pairs]),
         integer("wall clock", wall, 0),
         octets("command", command, FRAME_BYTES_MAX),
@@ -166,12 +166,12 @@ def _expect_pair(row: Any, what: str) -> list[Any]:
 
 PLAIN: Final[tuple[Codec, ...]] = (
     codec(
-        Expire, FORMAT, 36, shard_id, uint("time"), uint("wall clock"),
+        ExpireKeys, FORMAT, 36, shard_id, uint("time"), uint("wall clock"),
         uint("key limit", 0, EXPIRE_KEYS_MAX), list_of("keys", decode_key, 0, RENEW_KEYS_MAX),
     ),
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
-    At: _at_fields,
+    WithShardTimes: _at_fields,
     RenewTtls: _renew_ttls_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], TtlCommand]]] = {

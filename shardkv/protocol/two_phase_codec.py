@@ -40,10 +40,10 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Finish,
-    Forget,
-    Part,
+    ForgetOutcomes,
+    Participant,
     Prepare,
-    Settle,
+    ResolveOutcome,
     TransactionId,
     check_transaction,
     needs_fine_grained_ttl,
@@ -80,7 +80,7 @@ _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
     if command.is_piece:
-        part = Part(command.shard, command.checks, command.writes)
+        part = Participant(command.shard, command.checks, command.writes)
         length = check_transaction((part,), length_max=FENCED_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
     return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
@@ -113,7 +113,7 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
     ):  # the common case
         id_ = _new(TransactionId, (home, home_session, home_seq))
         return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:], is_piece))
-    part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
+    part = Participant(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     length_max = FENCED_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
     length = check_transaction((part,), length_max=length_max)
     if is_oversize and length <= TRANSACTION_BYTES_MAX:
@@ -155,11 +155,11 @@ def _decode_large_commit(fields: list[Any]) -> Commit:
     )
 
 
-def _check_floor(settle: Settle) -> None:
+def _check_floor(settle: ResolveOutcome) -> None:
     integer("floor", settle.floor, 0, settle.seq)
 
 
-def _check_home_shard(forget: Forget) -> None:
+def _check_home_shard(forget: ForgetOutcomes) -> None:
     if any(each.home != forget.shard for each in forget.ids):
         raise BadCommand("Forget must list only transactions whose home is this shard")
 
@@ -169,10 +169,12 @@ _participants: Final = list_of("participant shards", shard_id, 1, SHARDS_MAX)
 PLAIN: Final[tuple[Codec, ...]] = (
     codec(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
     codec(
-        Settle, FORMAT, 33, shard_id, session_id, uint("seq", 1), uint("floor"), rule=_check_floor
+        ResolveOutcome, FORMAT, 33, shard_id, session_id, uint("seq", 1), uint("floor"),
+        rule=_check_floor,
     ),
     codec(
-        Forget, FORMAT, 34, shard_id, list_of("transactions", _transaction_id, 0, OUTCOMES_MAX),
+        ForgetOutcomes, FORMAT, 34, shard_id,
+        list_of("transactions", _transaction_id, 0, OUTCOMES_MAX),
         rule=_check_home_shard,
     ),
 )  # fmt: skip

@@ -1,10 +1,11 @@
 """Messages of the `verify.*` RPCs, which check that the replicas of a group are consistent.
 
-- `Begin` -> `Begun`. The replica waits for a marker entry in its group's log. When it applies the
-  marker, it takes a snapshot of its state and hashes it incrementally.
-- `Mark` -> `Marked`. The group's leader appends a marker to the log.
+- `BeginDigest` -> `DigestStarted`. The replica waits for a marker entry in its group's log. When it
+  applies the marker, it takes a snapshot of its state and hashes it incrementally.
+- `AppendMarker` -> `MarkerPosition`. The group's leader appends a marker to the log.
 - `ProgressQuery` -> `VerifyProgress`. The replica reports its progress.
-- `Condemn` -> `Condemned`. The replica has diverged from the others, so it stops and is removed.
+- `DiscardReplica` -> `ReplicaDiscarded`. The replica has diverged from the others, so it stops and
+  is removed.
 
 A node that predates these RPCs rejects them with `UNIMPLEMENTED`. It applies a marker like any
 other entry, because the marker is empty.
@@ -23,7 +24,7 @@ READING: Final = "reading"
 DONE: Final = "done"
 
 
-class Begin(NamedTuple):
+class BeginDigest(NamedTuple):
     """Request to hash this replica's state as of the next marker."""
 
     gid: int
@@ -32,21 +33,21 @@ class Begin(NamedTuple):
     bytes_per_second: int  # the read rate limit
 
 
-class Begun(NamedTuple):
+class DigestStarted(NamedTuple):
     """Reply that the replica is waiting for a marker."""
 
     ticket: int
     replica: int
 
 
-class Mark(NamedTuple):
+class AppendMarker(NamedTuple):
     """Request to the leader to append a marker to the group's log."""
 
     gid: int
     uuid: bytes
 
 
-class Marked(NamedTuple):
+class MarkerPosition(NamedTuple):
     """The marker's position in the log, provided that the entry commits."""
 
     index: int  # type: ignore[assignment]
@@ -76,7 +77,7 @@ class VerifyProgress(NamedTuple):
     digests: tuple[ShardDigest, ...]
 
 
-class Condemn(NamedTuple):
+class DiscardReplica(NamedTuple):
     """Request to stop a replica whose digest of a shard differs from the others' at one index.
 
     The node deletes the replica's data once the group continues without it, so that a new replica
@@ -90,5 +91,5 @@ class Condemn(NamedTuple):
     addresses: tuple[str, ...]  # the client address of each of those nodes
 
 
-class Condemned(NamedTuple):
+class ReplicaDiscarded(NamedTuple):
     """Reply that the replica has stopped."""

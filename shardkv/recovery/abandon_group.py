@@ -24,7 +24,7 @@ from shardctrler.types import (
 from shardkv.admin.operator import Operator
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
-from shardkv.recovery.abandoned_shards import Losses, compute_losses
+from shardkv.recovery.abandoned_shards import ShardLosses, compute_losses
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.survivors import PAUSE_SECONDS, Survivors
 
@@ -58,7 +58,7 @@ class AbandonProcedure(Survivors):
         deadline: float,
         although_held: bool = False,
         lost_too: Collection[int] = (),
-    ) -> tuple[ConfigNumber, Losses]:
+    ) -> tuple[ConfigNumber, ShardLosses]:
         """Abandon a group with no surviving replica.
 
         Args:
@@ -116,7 +116,7 @@ class AbandonProcedure(Survivors):
         *,
         although_held: bool,
         lost_too: Collection[int] = (),
-    ) -> tuple[GroupRecord, Losses]:
+    ) -> tuple[GroupRecord, ShardLosses]:
         """Return what `abandon` would do, without changing anything.
 
         Raises:
@@ -176,7 +176,7 @@ class AbandonProcedure(Survivors):
             )
         return record
 
-    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
+    async def stable_losses(self, client: ControllerClient, view: View, gid: int) -> ShardLosses:
         """Return what abandoning a group would do to its shards, given what other groups hold now.
 
         The lost group's last messages may still take effect: a confirmation after which a source
@@ -205,7 +205,7 @@ class AbandonProcedure(Survivors):
 
     async def _observe_losses(
         self, client: ControllerClient, view: View, gid: int
-    ) -> tuple[Losses, Mapping[GroupId, ReplicaStatus]]:
+    ) -> tuple[ShardLosses, Mapping[GroupId, ReplicaStatus]]:
         """Return the losses from a single observation, and the status of the other leaders."""
         seen = await Operator(self._transport, self._nodes).observe()
         others = _other_leaders(view, gid, seen)

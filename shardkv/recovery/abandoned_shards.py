@@ -12,7 +12,7 @@ from shardctrler.types import (
 from shardkv.protocol.admin import ReplicaStatus
 
 
-class Losses(NamedTuple):
+class ShardLosses(NamedTuple):
     """The outcome for the shards of an abandoned group."""
 
     kept: tuple[tuple[ShardId, GroupId], ...]  # intact at the source of a pending migration
@@ -33,7 +33,7 @@ class Losses(NamedTuple):
 
 def compute_losses(
     gid: GroupId, history: Sequence[ShardConfig], others: Mapping[GroupId, ReplicaStatus]
-) -> Losses:
+) -> ShardLosses:
     """Return what would happen to each shard if group `gid` were abandoned.
 
     A shard that another group holds is at risk only if its migration path from there passes through
@@ -67,7 +67,9 @@ def compute_losses(
         (owned if owner == gid else awaited).append(shard)
         if holder is not None:
             at_previous_owner.append((shard, holder))
-    return Losses(tuple(kept), tuple(owned), tuple(awaited), tuple(at_previous_owner), tuple(stale))
+    return ShardLosses(
+        tuple(kept), tuple(owned), tuple(awaited), tuple(at_previous_owner), tuple(stale)
+    )
 
 
 def _trace_shard(

@@ -14,7 +14,7 @@ from labrpc.transport import Transport
 from raft.core.membership import IDS_SKIPPED
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.client import ControllerClient
-from shardctrler.commands import Adopt, Recover
+from shardctrler.commands import Recover, RestoreConfig
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
 from shardctrler.types import (
@@ -34,8 +34,8 @@ from shardkv.protocol.recovery import (
     SURVIVOR,
     GroupRecreated,
     RecreateGroup,
-    Retire,
-    Retired,
+    ReplicaRetired,
+    RetireReplica,
     SurvivingReplica,
     SurvivorQuery,
 )
@@ -52,7 +52,7 @@ from shardkv.util.text import quoted
 UUID_BYTES: Final = 16
 
 
-class Recoverer(Survivors):
+class RecoveryProcedure(Survivors):
     """The procedure that creates a new group from the survivors of one that lost its quorum.
 
     Args:
@@ -197,19 +197,19 @@ class Recoverer(Survivors):
         configs = missing.configs or (view.config,)
         extra_skips = count_lost_skips(view.directory, directory) - len(configs)
         for config in (*configs, *configs[-1:] * extra_skips):
-            newest = await client.change(Adopt(View(config, directory)))
+            newest = await client.change(RestoreConfig(View(config, directory)))
             if missing.configs:
                 self._progress(f"restored configuration {newest} from other nodes")
-        # Write the table after `Adopt`, so that its version exceeds all lost versions. Write it
-        # even if no responding node has a newer one: an unresponsive node may, and would otherwise
-        # keep using it forever.
+        # Write the table after `RestoreConfig`, so that its version exceeds all lost versions.
+        # Write it even if no responding node has a newer one: an unresponsive node may, and would
+        # otherwise keep using it forever.
         users = known if known.version > stored.version else stored
         if users.version:
             await client.set_access(users.table, expected=stored.version)
             self._progress(f"restored version {users.version} of the user table, the newest known")
         view = await client.newest()
         completed = with_recovery_marker(view.directory, recoveries)
-        await client.change(Adopt(View(view.config, completed)))
+        await client.change(RestoreConfig(View(view.config, completed)))
         return True
 
     async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
@@ -294,8 +294,8 @@ class Recoverer(Survivors):
 
     async def _delete_replica(self, former: SurvivingReplica) -> None:
         gid = former.gid
-        retire = Retire(gid, former.boot, former.uuid, former.replica)
-        await self._call(former.node, RETIRE, retire, Retired, STEP_SECONDS)
+        retire = RetireReplica(gid, former.boot, former.uuid, former.replica)
+        await self._call(former.node, RETIRE, retire, ReplicaRetired, STEP_SECONDS)
         self._progress(f"{former.node}: deleted its replica of the superseded group {gid}")
 
 

@@ -17,6 +17,7 @@ from raft.types import EntryKind, Index
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
+    AdvanceShardAge,
     Batch,
     DeleteRange,
     ExpireSessions,
@@ -24,7 +25,6 @@ from shardkv.protocol.commands import (
     Mutation,
     OpenSession,
     OpenSessionFor,
-    PassTime,
     TrackKeys,
     Transaction,
     TtlCommand,
@@ -33,7 +33,8 @@ from shardkv.protocol.commands import (
 PAGE_BYTES: Final = 256 * 1024
 
 _CLIENT_COMMANDS: Final = (
-    Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, PassTime, HintedWrite, TrackKeys,
+    Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, AdvanceShardAge,
+    HintedWrite, TrackKeys,
     DeleteRange, *get_args(Transaction), *get_args(TtlCommand),
 )  # fmt: skip
 

@@ -33,8 +33,8 @@ from shardkv.protocol.recovery import (
     SURVIVOR,
     GroupRecreated,
     RecreateGroup,
-    Retire,
-    Retired,
+    ReplicaRetired,
+    RetireReplica,
     ShardStates,
     ShardStatesQuery,
     SurvivingReplica,
@@ -107,7 +107,7 @@ class RecoveryService:
         transport.serve(SURVIVOR, rpc_handler(SurvivorQuery, self._handle_survivor_query))
         transport.serve(SHARD_STATES, rpc_handler(ShardStatesQuery, self._handle_shard_states))
         transport.serve(RECREATE_GROUP, rpc_handler(RecreateGroup, self._handle_recreate))
-        transport.serve(RETIRE, rpc_handler(Retire, self._handle_retire))
+        transport.serve(RETIRE, rpc_handler(RetireReplica, self._handle_retire))
         self._feed.listen(self._on_config_update)
         self._successor_task = start_supervised_task(
             self._poll_for_successors, "a superseded controller replica may keep running"
@@ -234,7 +234,7 @@ class RecoveryService:
         if core.log.last != (command.last_index, command.last_term):
             raise Refused("ABORTED", "the replica's log has changed in the meantime; retry")
 
-    async def _handle_retire(self, command: Retire) -> Retired:
+    async def _handle_retire(self, command: RetireReplica) -> ReplicaRetired:
         gid = GroupId(command.gid)
         async with self._change_lock:
             replica = self._require_replica(gid, command.boot, command.uuid, command.replica)
@@ -254,7 +254,7 @@ class RecoveryService:
             self._check_still_here(replica)
             log.warning("deleting replica %d of group %d at an operator's request", replica.id, gid)
             await self._groups.retire(gid)
-        return Retired()
+        return ReplicaRetired()
 
     async def _has_successor_at(self, to: Address, replica: Replica) -> bool:
         """Return whether a node reports a replica that supersedes this one."""

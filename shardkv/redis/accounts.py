@@ -29,13 +29,13 @@ from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
 from shardkv.errors import (
     IncompatibleCluster,
-    NotLoggedIn,
+    InvalidCredentials,
     Overloaded,
     ShardKVError,
     TokenExpired,
     TooManyLogins,
+    Unauthenticated,
     Unavailable,
-    WrongLogin,
 )
 from shardkv.protocol.access import REMEMBERED_SECONDS, Identity
 from shardkv.redis.batching import CommandBatcher
@@ -73,8 +73,8 @@ class StoreSession(NamedTuple):
     """Returns the identity that the cluster now assigns to the credential, or None if no node
     responds.
 
-    Its argument says whether the account has served clients recently. It raises `NotLoggedIn` if
-    the credential is no longer valid.
+    Its argument says whether the account has served clients recently. It raises `Unauthenticated`
+    if the credential is no longer valid.
     """
 
 
@@ -88,7 +88,7 @@ class Store(Protocol):
         """Open a session with this credential.
 
         Raises:
-            NotLoggedIn: The cluster does not accept the credential.
+            Unauthenticated: The cluster does not accept the credential.
             ShardKVError: The cluster is unreachable.
         """
 
@@ -208,7 +208,7 @@ class Accounts:
             return
         try:
             await self._get_or_open(tokens.ANONYMOUS)
-        except NotLoggedIn:
+        except Unauthenticated:
             self.failure = None
         except ShardKVError as error:
             self.failure = None if self.failure is None else error
@@ -224,7 +224,7 @@ class Accounts:
             authentication is enabled.
 
         Raises:
-            WrongLogin: The credential is invalid.
+            InvalidCredentials: The credential is invalid.
             TooManyLogins: Password attempts are being throttled.
             Overloaded: There are too many concurrent logins or open accounts.
             Unavailable: The cluster is unreachable.
@@ -237,14 +237,14 @@ class Accounts:
                 # Clients send `default` if they have no user name.
                 found = await self._get_or_open(token)
             else:
-                raise WrongLogin
+                raise InvalidCredentials
             if found is not None and found not in self._open.values():
                 raise Unavailable("the account's session closed during login; log in again")
-        except NotLoggedIn as error:
+        except Unauthenticated as error:
             self.logins["wrong"] += 1
             if isinstance(error, TokenExpired):
                 raise
-            raise WrongLogin from None
+            raise InvalidCredentials from None
         except TooManyLogins:
             self.logins["slowed"] += 1
             raise
@@ -346,7 +346,7 @@ class Accounts:
                 if account is self.anonymous:
                     self.failure = error
                 return
-            except NotLoggedIn as error:
+            except Unauthenticated as error:
                 log.info("the login of %s is no longer valid: %s", account.identity.name, error)
                 return
             if identity.name != account.identity.name:

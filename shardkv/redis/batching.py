@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import InvalidArgument, NotAllowed
+from shardkv.errors import InvalidArgument, PermissionDenied
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
@@ -185,7 +185,7 @@ class CommandBatcher:
                     )
                 finally:
                     is_running = False
-        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
+        except (ErrorReply, InvalidArgument, PermissionDenied) as error:  # Nothing was applied.
             if len(batch) <= 1:
                 for each in batch:
                     each.finish(error)

@@ -11,7 +11,7 @@ from shardkv.errors import (
     CheckFailed,
     DiskFull,
     InvalidArgument,
-    NotAllowed,
+    PermissionDenied,
     ShardKVError,
     VersionMismatch,
 )
@@ -24,7 +24,7 @@ from shardkv.redis.segment_staging import stage_segments, staged_homes
 from shardkv.redis.store_client import RetryPolicy, StoreClient
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
-from shardkv.transactions import Version, Written
+from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Delete, Put
 
 log = logging.getLogger("shardkv.redis")
@@ -58,7 +58,7 @@ class Committer:
     async def commit(
         self,
         checks: Sequence[Version],
-        writes: Sequence[Written],
+        writes: Sequence[TxnWrite],
         retry_policy: RetryPolicy,
         is_current: Callable[[], bool],
         writers: WriterBlock,
@@ -94,7 +94,7 @@ class Committer:
             name = _key_bytes(checks[conflict.check].key)
         except VersionMismatch as conflict:
             name = _key_bytes(stamped[conflict.operation or 0].key)
-        except (NotAllowed, InvalidArgument, DiskFull):
+        except (PermissionDenied, InvalidArgument, DiskFull):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(kv, home))
             raise
@@ -104,12 +104,12 @@ class Committer:
             self._start_background_task(segment_gc.delete_segments(kv, list(staged.versions)))
         return None, name
 
-    def _add_message_id(self, write: Written) -> Written:
+    def _add_message_id(self, write: TxnWrite) -> TxnWrite:
         if not _key_bytes(write.key).startswith(MESSAGES):
             return write
         return write._replace(key=_key_bytes(write.key) + self._message_ids.next(self._clock()))
 
-    async def _await_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
+    async def _await_messages(self, checks: Sequence[Version], writes: Sequence[TxnWrite]) -> None:
         """Wait until the published messages are applied, to preserve their order.
 
         A cross-group transaction returns before all participants have applied their writes, so the
@@ -122,12 +122,14 @@ class Committer:
             with suppress(ShardKVError):
                 await asyncio.gather(*[self._kv.get_with_ttl(name) for name in last.values()])
 
-    def unread_heads(self, writes: Sequence[Written], seen: Mapping[bytes, ReadRow]) -> list[bytes]:
+    def unread_heads(
+        self, writes: Sequence[TxnWrite], seen: Mapping[bytes, ReadRow]
+    ) -> list[bytes]:
         """Return the large collections that these writes would replace without freeing them."""
         names = [_key_bytes(write.key) for write in writes if write.if_version is None]
         return [n for n in names if n in self._cache.large and not is_loaded(seen.get(n))]
 
-    def collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
+    def collect_segments(self, writes: Sequence[TxnWrite], dropped: Sequence[bytes]) -> None:
         """Delete the segments that a commit left behind.
 
         A commit that writes a home leaves garbage whose keys it does not know. If the home is new,
@@ -166,13 +168,13 @@ class Committer:
         await cancel_and_wait(*self._background_tasks)
 
 
-def contended_keys(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:
+def contended_keys(checks: Sequence[Version], writes: Sequence[TxnWrite]) -> list[bytes]:
     """Return the keys of a transaction on which other transactions can conflict."""
     names = [_key_bytes(each.key) for each in (*checks, *writes)]
     return [name for name in names if not name.startswith(MESSAGES) and not is_segment_key(name)]
 
 
-def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[bytes]]:
+def defer_deletes(writes: Sequence[TxnWrite]) -> tuple[Sequence[TxnWrite], list[bytes]]:
     """Split writes into those for the commit and the segments to delete afterward.
 
     A home is always deleted by the commit, because that is what starts the garbage collector.

@@ -23,14 +23,14 @@ from typing import Any, Final, TypeVar, cast
 from labrpc.grpc.tls_port import has_certificate
 from shardkv.errors import (
     InvalidArgument,
-    NotAllowed,
+    InvalidCredentials,
     NotANumber,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
     ShardKVError,
     Unavailable,
     VersionMismatch,
-    WrongLogin,
 )
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
@@ -462,7 +462,7 @@ class Connection(asyncio.Protocol):
         except Unavailable as error:
             raise loading_reply(error) from None
         if user is None and not self.passed_cert_check:
-            raise WrongLogin
+            raise InvalidCredentials
         self.set_user(user or self._default_user)
 
     def check_authenticated(self, name: str) -> None:
@@ -725,7 +725,7 @@ class Connection(asyncio.Protocol):
         This lists all keys, so it is done only if the client requests that section by name. Many
         clients send a plain INFO when they connect.
         """
-        with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
+        with suppress(PermissionDenied):  # Do not reveal keys that this user may not read.
             info += await self._wait_out_outage(self.account.keyspace.keyspace_info)
         return info
 
@@ -910,10 +910,10 @@ class Connection(asyncio.Protocol):
             if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
             replies = await self.account.batcher.run(calls)
-        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
+        except (ErrorReply, InvalidArgument, PermissionDenied) as error:  # Nothing was applied.
             if len(calls) > 1:
                 return []
-            if deletes and not isinstance(error, NotAllowed):
+            if deletes and not isinstance(error, PermissionDenied):
                 return [await self._delete_in_chunks(first, (len(first.args) + 1) // 2)]
             return [error_reply(error)]
         except ShardKVError as error:

@@ -23,7 +23,7 @@ from shardkv.errors import CheckFailed, NotANumber
 from shardkv.redis.commands.strings import parse_integer
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.store_client import StoreClient
-from shardkv.transactions import Add, Checked, Value, Version
+from shardkv.transactions import Add, TxnCheck, Value, Version
 from shardkv.types import KEEP
 
 KNOWN_MAX: Final = 16_384
@@ -106,7 +106,7 @@ class Counters:
             raise NotANumber from None
 
     async def _send(
-        self, name: bytes, number: int, checks: Sequence[Checked], seconds: float
+        self, name: bytes, number: int, checks: Sequence[TxnCheck], seconds: float
     ) -> int:
         self._adding[name] += 1
         try:

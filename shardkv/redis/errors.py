@@ -10,18 +10,18 @@ from typing import Final
 from shardkv.errors import (
     CheckFailed,
     DiskFull,
-    NotAllowed,
-    NotLoggedIn,
+    InvalidCredentials,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
     ShardKVError,
     TokenExpired,
     TooManyLogins,
     TransactionCount,
     TransactionTooLong,
+    Unauthenticated,
     Unavailable,
     ValueTooLong,
-    WrongLogin,
 )
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.util.text import one_line
@@ -47,13 +47,13 @@ def error_reply_for(error: ShardKVError) -> ErrorReply:
             return ErrorReply(f"ERR {text}")
         case TokenExpired():
             return ErrorReply(f"WRONGPASS {text}")
-        case WrongLogin():
+        case InvalidCredentials():
             return ErrorReply(f"WRONGPASS invalid username-password pair: {text}")
         case Unavailable() | Overloaded() | CheckFailed():
             return ErrorReply(f"TRYAGAIN {text}")
-        case NotLoggedIn():
+        case Unauthenticated():
             return ErrorReply(NO_AUTH)
-        case NotAllowed():
+        case PermissionDenied():
             return ErrorReply(f"NOPERM {text}")
         case TransactionCount() | TransactionTooLong():
             return ErrorReply(f"ERR transaction too large: {text}")

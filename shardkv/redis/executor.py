@@ -50,7 +50,7 @@ from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.store_client import RetryPolicy, StoreClient, wait_for_turn
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
-from shardkv.transactions import Written
+from shardkv.transactions import TxnWrite
 
 TTL_READS: Final = frozenset({"expiretime", "pexpiretime", "pttl", "ttl"})
 """Read commands that return a key's TTL, which the cache does not hold."""
@@ -225,7 +225,7 @@ class CommandExecutor:
     def _after_commit(
         self,
         rows: Rows | None,
-        writes: Sequence[Written],
+        writes: Sequence[TxnWrite],
         dropped: Sequence[bytes],
         versions: Sequence[int],
         since: float,

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.kv import RowWithTtl, TtlResult
+from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands.strings import checked_value, parse_expiry, parse_integer
 from shardkv.redis.commands.table import Call
@@ -24,7 +24,7 @@ from shardkv.redis.data.rows import ReadRow, Rows, store_key
 from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.store_client import StoreClient
 from shardkv.redis.value_cache import ValueCache
-from shardkv.transactions import Version, Written
+from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Append, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
@@ -92,7 +92,7 @@ def start_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | 
     return PendingCall(kv._internals.start_get(name), _string_reply)
 
 
-def _string_reply(row: RowWithTtl) -> Reply:
+def _string_reply(row: TtlRow) -> Reply:
     if row.value is not None and row.value.startswith(NON_STRING_PREFIXES):
         raise NeedsSlowPath
     return row.value
@@ -180,7 +180,7 @@ async def _expire(kv: StoreClient, name: bytes, ttl: float) -> bool:
         return await kv.expire(name, ttl)
 
 
-async def _write_if_exists(kv: StoreClient, write: Written) -> bool:
+async def _write_if_exists(kv: StoreClient, write: TxnWrite) -> bool:
     """Apply a write and return True, unless its key does not exist or has expired."""
     retry_policy = kv._internals.retry_policy(None)
     # The query makes the store remove a key whose TTL has elapsed, which the check would not do.

@@ -17,7 +17,7 @@ from shardkv.access.rules import denial_error
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import homes_prefix, is_segment_key
 from shardkv.redis.commands.arguments import parse_cursor
 from shardkv.redis.commands.strings import SYNTAX, parse_integer
@@ -58,7 +58,7 @@ class KeyspaceScanner:
 
     async def page(
         self, db: int, after: bytes, prefix: bytes, limit: int, *, values: bool = False
-    ) -> tuple[list[Listed], bytes]:
+    ) -> tuple[list[ListEntry], bytes]:
         """Return a page of keys after `after`, and the key to resume after (empty at the end)."""
         prefix = store_key(b"", db) + prefix
         listed = await self._kv.list_page(prefix, after=after or None, limit=limit, values=values)
@@ -201,7 +201,7 @@ def check_permissions(command: str, db: int, identity: Identity) -> None:
     some keys.
 
     Raises:
-        NotAllowed: The command needs write permission on all keys, and the user lacks it.
+        PermissionDenied: The command needs write permission on all keys, and the user lacks it.
     """
     if command in ("flushdb", "flushall") and not identity.is_operator:
         key_prefix = store_key(b"", db if command == "flushdb" else 0)

@@ -47,7 +47,7 @@ class Disconnect(Exception):
     """The command's connection must be closed without a reply. It may have been applied."""
 
 
-class Contended(Unavailable):
+class ContentionTimeout(Unavailable):
     """A run lost every conflict until its time limit. The store itself is available."""
 
 
@@ -82,7 +82,7 @@ class RunRetryPolicy(RetryPolicy):
         return STORE_CALL_SECONDS if self.waits else super().remaining
 
     def next_backoff(self) -> float:
-        """Return the backoff after a conflict, or raise `Contended` at the time limit."""
+        """Return the backoff after a conflict, or raise `ContentionTimeout` at the time limit."""
         now = self._clock()
         if self.waits:  # A slow attempt was waiting for the store.
             self._deadline += max(0.0, now - self._attempt_started - self._attempt_seconds_max)
@@ -90,7 +90,7 @@ class RunRetryPolicy(RetryPolicy):
         try:
             return super().next_backoff()
         except Unavailable as error:
-            raise Contended(str(error)) from None
+            raise ContentionTimeout(str(error)) from None
 
 
 def waits_for_store(calls: Sequence[Call]) -> bool:
@@ -102,7 +102,7 @@ def waits_for_store(calls: Sequence[Call]) -> bool:
 def is_outage(error: Exception) -> bool:
     """Return whether a store call had no effect and may succeed when the store has recovered."""
     is_temporary = isinstance(error, Unavailable | Overloaded) and error.retriable
-    return is_temporary and not isinstance(error, Contended)
+    return is_temporary and not isinstance(error, ContentionTimeout)
 
 
 class Deadline:

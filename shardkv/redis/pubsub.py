@@ -21,7 +21,7 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import Closed, NotAllowed, ShardKVError
+from shardkv.errors import Closed, PermissionDenied, ShardKVError
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.pubsub_messages import (
@@ -313,7 +313,7 @@ class Channels:
                 # If a widened watch exceeds the user's permissions, retry once with the narrowest
                 # prefix.
                 for topic, source in [*sources.items()]:
-                    if may_widen and isinstance(source.failure, NotAllowed):
+                    if may_widen and isinstance(source.failure, PermissionDenied):
                         del sources[topic]
             for source in sources.values():
                 if source.failure is not None:

@@ -10,7 +10,7 @@ from typing import Final
 
 from shardkv.errors import Unavailable
 from shardkv.interchange.redis_segments import parse_head
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable_segments
@@ -33,7 +33,7 @@ class SegmentExporter:
         self._kv = kv
         self.damaged = 0
 
-    async def complete(self, row: Listed, ttl: float | None) -> AsyncIterator[RowToExport]:
+    async def complete(self, row: ListEntry, ttl: float | None) -> AsyncIterator[RowToExport]:
         """Yield the rows to export in place of one that `ExportFilter` has admitted.
 
         A head is preceded by its home and all of its segments. It may be newer than the listed one,
@@ -57,7 +57,7 @@ class SegmentExporter:
                 exported.add(segment.key)
                 yield RowToExport(segment, None)
             if numbers is not None and names <= exported:
-                yield RowToExport(Listed(value.home, row.version, row.key), None)
+                yield RowToExport(ListEntry(value.home, row.version, row.key), None)
                 break
             data, version, ttl = await self._kv.get_with_ttl(row.key)
             if data is None:
@@ -65,7 +65,7 @@ class SegmentExporter:
             if version == row.version:
                 self.damaged += 1
                 return
-            row = Listed(row.key, version, data)
+            row = ListEntry(row.key, version, data)
         else:
             raise Unavailable(
                 f"could not export the Redis collection {quoted(row.key)} because it kept "
@@ -73,11 +73,11 @@ class SegmentExporter:
             )
         yield RowToExport(row, ttl)
 
-    async def _read(self, names: list[bytes]) -> AsyncIterator[Listed]:
+    async def _read(self, names: list[bytes]) -> AsyncIterator[ListEntry]:
         """Yield those of the segments that still exist."""
         for at in range(0, len(names), READ_AT_ONCE):
             some = names[at : at + READ_AT_ONCE]
             rows = await asyncio.gather(*map(self._kv.get_row, some))
             for name, (data, version) in zip(some, rows, strict=True):
                 if data is not None:
-                    yield Listed(name, version, data)
+                    yield ListEntry(name, version, data)

@@ -29,7 +29,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
+from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.internal_keys import SWEEPER_KEY
@@ -68,7 +68,7 @@ async def sweep_forever(kv: StoreClient) -> None:
                 await asyncio.sleep(RECHECK_SECONDS)
                 for home, segments in suspects.items():
                     await _collect(kv, home, segments)
-        except (VersionMismatch, NotAllowed):  # Another gateway or user is responsible.
+        except (VersionMismatch, PermissionDenied):  # Another gateway or user is responsible.
             continue
         except ShardKVError as error:
             log.warning("garbage collection of segments failed and will be retried: %s", error)
@@ -76,7 +76,7 @@ async def sweep_forever(kv: StoreClient) -> None:
 
 async def sweep(kv: StoreClient, prefix: bytes) -> None:
     """Delete the orphaned segments under this prefix, if the user has permission."""
-    with suppress(NotAllowed):
+    with suppress(PermissionDenied):
         for home, segments in (await find_orphans(kv, prefix)).items():
             await _collect(kv, home, segments)
 
@@ -86,7 +86,7 @@ async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     try:
         async for _ in kv._internals.list_stored(prefix, limit=1):
             pass
-    except NotAllowed:
+    except PermissionDenied:
         return False
     return True
 
@@ -122,7 +122,7 @@ def _skip_on_error(home: bytes) -> Iterator[None]:
     """Leave a home for the next sweep if an error concerns only that home."""
     try:
         yield
-    except (InvalidArgument, IsAFile, NotAllowed, VersionMismatch) as error:
+    except (InvalidArgument, IsAFile, PermissionDenied, VersionMismatch) as error:
         log.debug("garbage collection skipped %s: %s", quoted(home), error)
 
 

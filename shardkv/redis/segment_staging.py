@@ -13,7 +13,7 @@ from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.redis_segments import parse_segment_key
 from shardkv.redis.store_client import RetryPolicy, StoreClient
-from shardkv.transactions import Version, Written
+from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Put
 
 UNSTAGED_MAX: Final = 32
@@ -22,19 +22,19 @@ UNSTAGED_BYTES_MAX: Final = 256 * KIB
 IN_FLIGHT_BYTES_MAX: Final = 2 * MIB
 
 
-class Staged(NamedTuple):
+class StagedWrites(NamedTuple):
     """What remains to be committed after staging."""
 
     checks: list[Version]
     """The additional checks."""
-    writes: Sequence[Written]
+    writes: Sequence[TxnWrite]
     versions: dict[bytes, int]
     """The keys that were written, which are garbage if the commit is rejected."""
 
 
 async def stage_segments(
-    kv: StoreClient, writes: Sequence[Written], retry_policy: RetryPolicy
-) -> Staged:
+    kv: StoreClient, writes: Sequence[TxnWrite], retry_policy: RetryPolicy
+) -> StagedWrites:
     """Write the new segments among these writes now, if they are too many for the transaction.
 
     Raises:
@@ -42,7 +42,7 @@ async def stage_segments(
     """
     segments, homes, new_homes = _plan_staging(writes)
     if not segments:
-        return Staged([], writes, {})
+        return StagedWrites([], writes, {})
 
     checks = []
     versions: dict[bytes, int] = {}
@@ -60,16 +60,16 @@ async def stage_segments(
                 versions.update(await kv.put_many(some, timeout=retry_policy.remaining))
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
-    return Staged(checks, [write for write in writes if write.key not in versions], versions)
+    return StagedWrites(checks, [write for write in writes if write.key not in versions], versions)
 
 
-def staged_homes(writes: Sequence[Written]) -> list[bytes]:
+def staged_homes(writes: Sequence[TxnWrite]) -> list[bytes]:
     """Return the homes that `stage_segments` writes to, where a failed commit leaves garbage."""
     return _plan_staging(writes)[1]
 
 
 def _plan_staging(
-    writes: Sequence[Written],
+    writes: Sequence[TxnWrite],
 ) -> tuple[dict[bytes, bytes], list[bytes], dict[bytes, bytes]]:
     """Return the segments to stage, their homes, and the values of the homes that are new."""
     segments: dict[bytes, bytes] = {}

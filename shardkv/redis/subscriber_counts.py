@@ -21,7 +21,7 @@ from typing import Final
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access.permissions import ALL, KeyPermissions
-from shardkv.errors import NotAllowed, ShardKVError
+from shardkv.errors import PermissionDenied, ShardKVError
 from shardkv.protocol.access import Identity
 from shardkv.redis.data import pubsub_registrations as stored
 from shardkv.redis.data.matching import compile_glob
@@ -180,7 +180,7 @@ class Registrar:
     async def _write(self, key: bytes) -> None:
         self._versions.pop(key, None)
         # A user without write permission may subscribe, but only this gateway counts it.
-        with suppress(NotAllowed):
+        with suppress(PermissionDenied):
             if count := self._counts[key]:
                 value = stored.encode_count(count)
                 self._versions[key] = await self._kv.put(key, value, ttl=REGISTRATION_SECONDS)
@@ -271,7 +271,7 @@ class SubscriberCounts:
         }
         size = 0
         for prefix in self._readable_prefixes(literal_prefix(pattern)):
-            with suppress(NotAllowed):
+            with suppress(PermissionDenied):
                 async for row in self._kv.list(message_key_prefix(prefix)):
                     named = stored.decode_key(row.key)
                     if named is None or named[1].startswith(self._local.id):
@@ -338,7 +338,7 @@ class SubscriberCounts:
     async def _list(self, prefix: bytes, seconds: float | None) -> list[stored.Registration]:
         """Return the other gateways' registrations, or none if the user may not read them."""
         found = []
-        with suppress(NotAllowed):
+        with suppress(PermissionDenied):
             async for row in self._kv.list(prefix, values=True, timeout=seconds):
                 each = stored.decode(row.key, row.value)
                 if each is not None and not each.owner.startswith(self._local.id):

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
 from shardkv.redis.data.rows import ReadRow
-from shardkv.redis.data.structures import Keyed, Value
+from shardkv.redis.data.structures import MemberCollection, Value
 from shardkv.redis.data.tree import Leaf, Node
 from shardkv.redis.data.values import Segment
 from shardkv.redis.large_keys import LargeKeys
@@ -97,7 +97,7 @@ def _estimate_memory(data: bytes, value: Value) -> int:
     size = ENTRY_BYTES + 2 * len(data)
     if isinstance(value, Segment):
         return size if value.node is None else size + _overhead(value.node)
-    if isinstance(value, Keyed) and not value.home:
+    if isinstance(value, MemberCollection) and not value.home:
         size += MEMBER_BYTES * len(value)
     return size + sum([_overhead(tree.root) for tree in value.trees])
 

@@ -39,7 +39,7 @@ from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import error_reply_for
-from shardkv.redis.outages import Contended, Deadline, Disconnect
+from shardkv.redis.outages import ContentionTimeout, Deadline, Disconnect
 from shardkv.redis.store_client import StoreClient
 
 log = logging.getLogger("shardkv.redis")
@@ -214,7 +214,7 @@ class Waiters:
                         Request([call], deadline, False, ticket, is_wanted)
                     )
                 )
-            except Contended:
+            except ContentionTimeout:
                 await asyncio.sleep(POLL_SECONDS)
             else:
                 return None if replies is None else replies[0]

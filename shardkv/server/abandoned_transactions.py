@@ -2,10 +2,10 @@
 
 A participant keeps its keys locked until it learns the transaction's outcome, which the client
 normally sends within milliseconds. If a prepared part still exists 2 seconds after the group last
-received a `Prepare` of its transaction, the participant's leader sends `Settle` to the home shard
-(coordinator), which aborts the transaction if it is still undecided. The leader then finishes the
-part accordingly. The pieces of a large transaction get 6 seconds. A client that is still sending
-data restarts these periods with keepalives (`shardkv/client/txn/keepalive.py`).
+received a `Prepare` of its transaction, the participant's leader sends `ResolveOutcome` to the home
+shard (coordinator), which aborts the transaction if it is still undecided. The leader then finishes
+the part accordingly. The pieces of a large transaction get 6 seconds. A client that is still
+sending data restarts these periods with keepalives (`shardkv/client/txn/keepalive.py`).
 
 The home shard keeps a commit record until all participants have finished. If a record still exists
 after 5 seconds, the home shard's leader finishes every participant and deletes the record.
@@ -27,7 +27,7 @@ from shardctrler.types import ShardId
 from shardkv.client.txn.transaction import ControlPending, Unnumbered
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.errors import ShardKVError
-from shardkv.protocol.commands import Finish, Forget, Settle, TransactionId
+from shardkv.protocol.commands import Finish, ForgetOutcomes, ResolveOutcome, TransactionId
 from shardkv.server.group import GroupServer
 from shardkv.server.leader_task import LeaderTask
 from shardkv.types import Answer, Code
@@ -168,13 +168,13 @@ class TransactionResolver:
 
     async def _resolve_part(self, shard: ShardId, id_: TransactionId, floor: int) -> None:
         """Get the outcome from the home shard, and finish the local part accordingly."""
-        answer = await self._send(Settle(*id_, floor))
+        answer = await self._send(ResolveOutcome(*id_, floor))
         if isinstance(answer, ShardKVError):
             self.unresponsive[shard, id_] = str(answer)
             return
         if answer.code is Code.OK:
             committed = answer.facts == (1,)
-        elif answer.code is Code.GONE:
+        elif answer.code is Code.TRANSACTION_NOT_FOUND:
             committed = False  # a commit record would exist as long as a part is prepared
         else:
             log.warning("shard %d did not report the outcome of %s: %s", id_.home, id_, answer)
@@ -198,7 +198,7 @@ class TransactionResolver:
             answer = await self._send(Finish(shard, id_, True))
             if not isinstance(answer, Answer) or answer.code is not Code.OK:
                 return
-        await self._send(Forget(id_.home, (id_,)))
+        await self._send(ForgetOutcomes(id_.home, (id_,)))
         self.resolved += 1
 
     async def _send(self, command: Unnumbered) -> Answer | ShardKVError:

@@ -42,14 +42,14 @@ from shardkv.access.operations import (
 )
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     ClientRequest,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Mutation,
     OpenSession,
     OpenSessionFor,
@@ -81,8 +81,8 @@ from shardkv.protocol.reads import (
     READ,
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read,
     decode_read_reply,
@@ -106,13 +106,13 @@ SESSION_LOOKUPS_MAX: Final = 256
 """Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
 _READS: Final = (HintedOp.GET, HintedOp.PEEK)
 _EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
-_GONE: Final = Answer(Code.GONE)
+_TRANSACTION_NOT_FOUND: Final = Answer(Code.TRANSACTION_NOT_FOUND)
 """The result of a `Prepare` whose home shard session belongs to another user.
 
 `_EXPIRED` would refer to the session in the participant shard.
 """
 _NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
-_UNCONFIRMED: Final[ReadResult] = Refusal(ReadFailureReason.UNCONFIRMED)
+_UNCONFIRMED: Final[ReadResult] = ReadRejection(ReadFailureReason.UNCONFIRMED)
 
 
 class RestrictedCaller:
@@ -126,7 +126,10 @@ class RestrictedCaller:
     __slots__ = ("_on_denied", "_version", "permissions", "reads", "writes")
 
     def __init__(
-        self, permissions: KeyPermissions, version: int, on_denied: Callable[[NotAllowed], None]
+        self,
+        permissions: KeyPermissions,
+        version: int,
+        on_denied: Callable[[PermissionDenied], None],
     ) -> None:
         self.permissions = permissions
         self.reads, self.writes = (
@@ -135,7 +138,7 @@ class RestrictedCaller:
         )
         self._version, self._on_denied = version, on_denied
 
-    def deny(self, error: NotAllowed) -> Denied:
+    def deny(self, error: PermissionDenied) -> Denied:
         """Report a denied operation and return its result.
 
         Raises:
@@ -161,7 +164,7 @@ class AuthorizingService:
         """Return the handler for a call that accesses keys.
 
         Raises:
-            NotAllowed: The user lacks a permission.
+            PermissionDenied: The user lacks a permission.
             Refused: The request is malformed.
         """
         if method in FRAME_METHODS:
@@ -226,7 +229,7 @@ class AuthorizingService:
                 continue
             try:
                 authorize_operation(caller.permissions, operation)
-            except NotAllowed as error:
+            except PermissionDenied as error:
                 rejected[at] = caller.deny(error)
                 continue
             if not isinstance(operation, Proposal):
@@ -335,7 +338,7 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
     """Filter a response by permissions that have changed since the call was admitted.
 
     Raises:
-        NotAllowed, Refused: No part of the response may be sent.
+        PermissionDenied, Refused: No part of the response may be sent.
     """
     if (method in FRAME_METHODS or method == READ) and (part := valid_part(method, body)):
         return part.full_reply(filter_reply(caller, method, part.body, part.partial_reply(answer)))
@@ -359,7 +362,7 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
 
 
 def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) -> None:
-    """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
+    """Raise `PermissionDenied` unless the user may access the request's prefix or key."""
     if method in (LIST, LIST_EXPORT):
         require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
     elif method in (LIST_RANGE, LIST_LEVEL, COUNT, COUNT_USER_KEYS):
@@ -389,7 +392,7 @@ def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) ->
 def _may_read(caller: RestrictedCaller, key: bytes) -> bool:
     try:
         authorize_read(caller.permissions, key)
-    except NotAllowed:
+    except PermissionDenied:
         return False
     return True
 
@@ -400,14 +403,14 @@ def _denied_reads(caller: RestrictedCaller, frame: ReadFrame) -> dict[int, Denie
         if not key.startswith(caller.reads):
             try:
                 authorize_read(caller.permissions, key)
-            except NotAllowed as error:
+            except PermissionDenied as error:
                 rejected[at] = caller.deny(error)
     return rejected
 
 
 def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
     """Yield each session that a command uses, with the result to return if another user owns it."""
-    if isinstance(command, Forget):
+    if isinstance(command, ForgetOutcomes):
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
     elif isinstance(command, Finish):
         yield (command.id.home, command.id.session), _EXPIRED
@@ -415,7 +418,7 @@ def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
         if command.session:  # a TTL renewal has no session
             yield (command.shard, command.session), _EXPIRED
         if isinstance(command, Prepare):
-            yield (command.id.home, command.id.session), _GONE
+            yield (command.id.home, command.id.session), _TRANSACTION_NOT_FOUND
 
 
 def _check_session_owner(

@@ -66,7 +66,7 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.statemachine.phases import Phase
@@ -405,7 +405,7 @@ class ChangeFeed:
 
     def _changed_rows(
         self, recent: RecentChanges, request: ChangeFeedRequest, starts: dict[ShardId, Index]
-    ) -> tuple[Index, tuple[Listed, ...]]:
+    ) -> tuple[Index, tuple[ListEntry, ...]]:
         """Return the last index that the response covers, and its rows, oldest change first."""
         applied = self.server.replica.applied
         if not starts:
@@ -423,20 +423,20 @@ class ChangeFeed:
             found = [(each, at) for each, at in found if at <= applied]
         return applied, tuple(self._read_current_rows([each for each, _ in found]))
 
-    def _read_current_rows(self, keys: Sequence[ChangedKey]) -> Iterator[Listed]:
+    def _read_current_rows(self, keys: Sequence[ChangedKey]) -> Iterator[ListEntry]:
         reader, bytes_left = self.server.replica.store.reader, VALUES_BYTES_MAX
         for shard, key in keys:
             row_key = self.server.machine.row_range(shard)[0] + DATA + key
             data = reader.get(row_key)
             if data is None:
-                yield Listed(key, Version(0))
+                yield ListEntry(key, Version(0))
                 continue
             value, version = decode_row(row_key, data)
             assert value is not None, "a stored row always has a value"
             fits = len(value) <= bytes_left
             # Once a value is omitted, omit all later ones too, to preserve the order.
             bytes_left = bytes_left - len(value) if fits else -1
-            yield Listed(key, version, value if fits else None)
+            yield ListEntry(key, version, value if fits else None)
 
 
 _decode_cached = lru_cache(maxsize=64)(decode_feed_request)

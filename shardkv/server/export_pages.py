@@ -1,7 +1,7 @@
 """Pages for exports, which also list the keys that have a TTL (`protocol/export_pages.py`)."""
 
 from shardkv.protocol.export_pages import encode_export_page
-from shardkv.protocol.lists import Listed, ListFrame
+from shardkv.protocol.lists import ListEntry, ListFrame
 from shardkv.server.group import GroupServer
 from shardkv.server.reads import serve_list
 from shardkv.statemachine.ttl import NEVER
@@ -14,7 +14,7 @@ async def serve_export(server: GroupServer, frame: ListFrame) -> bytes:
     return encode_export_page(page, with_ttl)
 
 
-def _may_have_ttl(server: GroupServer, row: Listed) -> bool:
+def _may_have_ttl(server: GroupServer, row: ListEntry) -> bool:
     ttls = server.machine.ttl_table(server.routing(row.key))
     if ttls is None:  # The client asks the shard's owner.
         return True

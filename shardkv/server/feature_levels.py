@@ -5,10 +5,10 @@ docs/design/commands.md for the formats. A replica stops at a command that it ca
 
 Invariant: every member of a group supports the group's level. Two rules maintain it.
 
-1. The leader proposes `Raise` up to the cluster's level (`cluster_level.py`). Every node that was
-   registered when that level was recorded supports it, so members that are down do not block the
-   change. A member that reports an older format does block it: that node was downgraded, or an
-   older leader added it.
+1. The leader proposes `RaiseFeatureLevel` up to the cluster's level (`cluster_level.py`). Every
+   node that was registered when that level was recorded supports it, so members that are down do
+   not block the change. A member that reports an older format does block it: that node was
+   downgraded, or an older leader added it.
 2. The leader adds a member only after that node has reported support for both the group's level and
    the cluster's. This covers the nodes that registered after the level was recorded.
 
@@ -30,7 +30,7 @@ from raft.core.membership import members
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.replica import Replica
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Raise
+from shardkv.protocol.commands import RaiseFeatureLevel
 from shardkv.server.cluster_level import (
     RETRY_SECONDS,
     ClusterLevel,
@@ -176,7 +176,7 @@ class FeatureLevelUpgrader:
         if self._machine.level >= level:
             return ""
         self._proposed = max(self._proposed, level)
-        outcomes = await self._rsm.submit_frame([encode(Raise(level))])
+        outcomes = await self._rsm.submit_frame([encode(RaiseFeatureLevel(level))])
         if self._machine.level < level:
             return f"the group could not commit its new feature level: {outcomes[0]}"
         log.info("group %d is at feature level %d", self._machine.gid, level)

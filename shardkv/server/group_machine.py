@@ -9,7 +9,7 @@ from raft.host.tracing import EntryTracer
 from raft.ports import Reader, Rows
 from raft.types import Entry, Index
 from shardkv.limits import LATE_SECONDS
-from shardkv.protocol.commands import Expire
+from shardkv.protocol.commands import ExpireKeys
 from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.store_machine import StoreMachine
 
@@ -49,9 +49,9 @@ class GroupStateMachine(ReplicatedStateMachine):
         self.on_chunks_applied: Callable[[float, int], object] | None = None
         """Called with the duration and the size in bytes of each batch that staged shard data."""
         self.measures_expiry = False
-        """Whether to measure the time spent applying `Expire` commands."""
+        """Whether to measure the time spent applying `ExpireKeys` commands."""
         self.expiry_seconds = 0.0
-        """The total measured time spent applying `Expire` commands."""
+        """The total measured time spent applying `ExpireKeys` commands."""
         self.batch_waiters: list[asyncio.Future[None]] = []
         """Futures that resolve when the next batch has been applied."""
 
@@ -91,7 +91,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         for command in commands:  # the entry may also contain client commands
             started = self._meter.clock()
             results += super()._apply_commands(index, (command,), rows)
-            if isinstance(command, Expire):
+            if isinstance(command, ExpireKeys):
                 self.expiry_seconds += self._meter.clock() - started
         return results
 

@@ -35,7 +35,7 @@ T = TypeVar("T")
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
 
-class ValidPart(NamedTuple):
+class ValidOperations(NamedTuple):
     """A frame without its invalid operations."""
 
     method: str
@@ -97,7 +97,7 @@ async def serve_valid_part(
     return part.full_reply(await handler(part.body))
 
 
-def valid_part(method: str, body: bytes) -> ValidPart | None:
+def valid_part(method: str, body: bytes) -> ValidOperations | None:
     """Remove a frame's invalid operations. Return None if all or none of them are valid."""
     if len(body) > FRAME_BYTES_MAX:
         return None
@@ -124,7 +124,9 @@ def valid_part(method: str, body: bytes) -> ValidPart | None:
         # The client expects an epoch for each shard of a transaction, and their number is unknown.
         # It splits a rejected frame and resends the parts.
         return None
-    return ValidPart(method, frame_of(valid), is_valid, [1 if n is None else n for n in epochs])
+    return ValidOperations(
+        method, frame_of(valid), is_valid, [1 if n is None else n for n in epochs]
+    )
 
 
 def _epoch_count(method: str, body: bytes) -> int | None:

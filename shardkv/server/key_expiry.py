@@ -5,7 +5,7 @@ the leader proposes those commands.
 
 - While any local shard has a clock, a timer checks for due keys four times per second. A group that
   has never used TTLs has no timer and no added idle cost.
-- The leader proposes `Expire` for some of the shards with due keys, sized to take a few
+- The leader proposes `ExpireKeys` for some of the shards with due keys, sized to take a few
   milliseconds to apply. It then sleeps for as long as applying took. If a million keys expire
   within a minute, other writes still get half of the CPU time and wait for at most one such entry.
   With a slow disk, the leader uses fewer and larger entries. That adds little to a latency
@@ -35,8 +35,8 @@ across any number of leader changes and migrations:
    recorded by earlier leaders. The reading is the anchor's time plus the time measured since. From
    then on, the leader's own commands do not reset its anchor, because each would set the clock back
    by its commit latency.
-4. *The leader records the time* with every command that sets or renews a TTL, with every `Expire`,
-   and periodically.
+4. *The leader records the time* with every command that sets or renews a TTL, with every
+   `ExpireKeys`, and periodically.
 
 Invariant: no key expires early. The command that sets a TTL records the time, and every replica
 that applies it anchors at that time or at a later recorded one. The key is deleted either by the
@@ -59,8 +59,8 @@ from raft.types import Term
 from shardctrler.types import ShardId
 from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import At, Command, Expire, Finish
-from shardkv.protocol.kv import Proposal, RowWithTtl, TtlResult
+from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
+from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
 from shardkv.protocol.ttl_codec import shards_needing_clock
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.store_machine import StoreMachine
@@ -344,7 +344,7 @@ class KeyExpirer:
         return max(self.time(shard) - 1, 0)
 
     def add_timestamps(self, proposal: Proposal) -> Command:
-        """Return the command to log, wrapped in `At` if it sets a TTL. Requires `wait_ready`."""
+        """Wrap a command in `WithShardTimes` if it sets a TTL. Requires `wait_ready`."""
         command = proposal.command
         if isinstance(command, Finish):
             shards = [command.shard] if self._machine.starts_ttls(command) else []
@@ -354,7 +354,7 @@ class KeyExpirer:
         if not shards:
             return command
         times = tuple([(shard, self.time(shard)) for shard in shards])
-        return At(times, self._wall_ms(), proposal.data)
+        return WithShardTimes(times, self._wall_ms(), proposal.data)
 
     # TTL queries
 
@@ -388,19 +388,19 @@ class KeyExpirer:
         left_ms = None if entry is None else self._remaining_ms(shard, entry)
         return TtlResult(row.version, left_ms, ttls.next_check != NEVER)
 
-    def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> RowWithTtl | Answer:
+    def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> TtlRow | Answer:
         """Like `remaining_ttl`, but also return the key's value."""
         ttls = self._machine.ttl_table(shard)
         # Every TTL entry has an index row, and `next_check` is never later than the earliest one.
         if ttls is not None and ttls.next_check == NEVER:
             plain = self._machine.get(rows, shard, key)
-            return plain if isinstance(plain, Answer) else _new(RowWithTtl, (*plain, None))
+            return plain if isinstance(plain, Answer) else _new(TtlRow, (*plain, None))
         found = self._machine.row_with_ttl(rows, shard, key)
         if isinstance(found, Answer):
             return found
         row, entry = found
         left_ms = None if entry is None else self._remaining_ms(shard, entry)
-        return _new(RowWithTtl, (*row, left_ms))
+        return _new(TtlRow, (*row, left_ms))
 
     def _remaining_ms(self, shard: ShardId, entry: TtlEntry) -> int:
         """Return the remaining TTL. It is 0 for every key that `expire_if_due` would expire."""
@@ -514,7 +514,9 @@ class KeyExpirer:
     async def _propose_expire(self, shards: Mapping[ShardId, Sequence[bytes]], limit: int) -> bool:
         wall = self._wall_ms()
         commands = [
-            Expire(shard, self._cutoff(shard), wall, min(limit - at, EXPIRE_KEYS_MAX), tuple(keys))
+            ExpireKeys(
+                shard, self._cutoff(shard), wall, min(limit - at, EXPIRE_KEYS_MAX), tuple(keys)
+            )
             for shard, keys in shards.items()
             for at in range(0, max(limit, 1), EXPIRE_KEYS_MAX)
         ]

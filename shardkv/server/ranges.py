@@ -11,9 +11,9 @@ from typing import Final
 from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
 from shardctrler.types import ShardId
-from shardkv.protocol.internal_keys import Verdict, are_ordinary, form_of
+from shardkv.protocol.internal_keys import RowKind, are_ordinary, form_of
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListReply, ShardPage
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListEntry, ListReply, ShardPage
 from shardkv.protocol.ranges import OTHERS_MAX, Bounds, CountReply, Descending, RangeFrame
 from shardkv.server.group import GroupServer
 from shardkv.server.reads import (
@@ -71,8 +71,8 @@ async def serve_count(
     machine, reader = server.machine, server.replica.store.reader
     parts, spans, positions = served_spans(server, frame.page, _spans(server, frame))
     count, with_form, bytes_left = 0, 0, SCAN_BYTES_MAX
-    others: list[Listed] = []
-    cursor: tuple[Listed, ...] = ()
+    others: list[ListEntry] = []
+    cursor: tuple[ListEntry, ...] = ()
     for position, (lo, hi) in zip(positions, spans, strict=True):
         shard = frame.page.cursors[position].shard
         # A transaction may be about to create or delete a locked key, so the count stops before it.
@@ -92,7 +92,7 @@ async def serve_count(
         parts[position] = ShardPage(machine.epoch(shard), more)
         if more:
             key, row = rows[-1]
-            cursor = (Listed(key, Version(row_version(key, row))),)
+            cursor = (ListEntry(key, Version(row_version(key, row))),)
         if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
             break
     applied = server.replica.applied
@@ -101,7 +101,7 @@ async def serve_count(
 
 
 def _set_forms_aside(
-    server: GroupServer, shard: ShardId, rows: list[tuple[bytes, bytes]], others: list[Listed]
+    server: GroupServer, shard: ShardId, rows: list[tuple[bytes, bytes]], others: list[ListEntry]
 ) -> tuple[list[tuple[bytes, bytes]], int]:
     """Add the rows that have a form but are not provably internal to `others`, until it is full.
 
@@ -117,8 +117,8 @@ def _set_forms_aside(
         value, version = decode_row(key, row)
         has_ttl = ttls is None or ttls.lookup(reader, key, version) is not None
         verdict = form.classify(key, value, has_ttl)
-        if verdict is not Verdict.INTERNAL:
-            others.append(Listed(key, version, None if verdict is Verdict.USER else value))
+        if verdict is not RowKind.INTERNAL:
+            others.append(ListEntry(key, version, None if verdict is RowKind.USER else value))
             if len(others) == OTHERS_MAX:
                 return rows[: at + 1], found
     return rows, found
@@ -189,9 +189,9 @@ class EntryMerge:
         """Return whether a span may have more entries, or None if it was not read at all."""
         return at not in self._exhausted if at < len(self._entries) else None
 
-    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
         """Return the first entries that fit, and at least one if any exists. Call only once."""
-        page: list[Listed] = []
+        page: list[ListEntry] = []
         while self._heads:
             name, at, row = self._heads[0]
             if not page or name != page[-1].key:  # several shards may have a common prefix
@@ -201,10 +201,10 @@ class EntryMerge:
                     break
                 key = bytes(name)
                 if row is None:
-                    page.append(Listed(key, Version(0), self._marked.get(key)))
+                    page.append(ListEntry(key, Version(0), self._marked.get(key)))
                 else:
                     value, version = decode_row(key, row)
-                    page.append(Listed(key, version, value if values else None))
+                    page.append(ListEntry(key, version, value if values else None))
             if len(page) == rows_max or self._bytes_left <= 0 or self._rows_left <= 0:
                 break
             if (head := self._next_entry(at)) is None:

@@ -34,15 +34,15 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListFrame, ListReply, ShardPage
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListEntry, ListFrame, ListReply, ShardPage
 from shardkv.protocol.reads import (
     UNKNOWN_AGE_MS,
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     Result,
     ServedRow,
 )
@@ -71,15 +71,15 @@ class ReplicaReads:
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
     async def wait_until_readable(
-        self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, Mark]]
-    ) -> Refusal | None:
+        self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, ShardPosition]]
+    ) -> ReadRejection | None:
         """Wait until this replica may serve a read and return None, or return a rejection.
 
         A result of None is valid only until the caller's next `await`.
         """
         rsm = self._server.rsm
         if rsm.stop_reason is not None:
-            return Refusal(ReadFailureReason.UNCONFIRMED)
+            return ReadRejection(ReadFailureReason.UNCONFIRMED)
         if stale and self.age_ms <= age_ms_max and self._covers_all(marks):
             return None
         try:
@@ -90,20 +90,24 @@ class ReplicaReads:
         # A read whose causal token is still not covered is rejected individually later.
         return None
 
-    def _check_without_barrier(self, stale: bool, age_ms_max: int) -> Refusal | None:
+    def _check_without_barrier(self, stale: bool, age_ms_max: int) -> ReadRejection | None:
         # A stopped replica may have applied only part of an entry.
         if self._server.rsm.stop_reason is not None:
-            return Refusal(ReadFailureReason.UNCONFIRMED)
+            return ReadRejection(ReadFailureReason.UNCONFIRMED)
         if not stale:
-            return Refusal(ReadFailureReason.UNCONFIRMED, self.age_ms)
-        return Refusal(ReadFailureReason.TOO_OLD, self.age_ms) if self.age_ms > age_ms_max else None
+            return ReadRejection(ReadFailureReason.UNCONFIRMED, self.age_ms)
+        return (
+            ReadRejection(ReadFailureReason.TOO_OLD, self.age_ms)
+            if self.age_ms > age_ms_max
+            else None
+        )
 
-    def covers(self, shard: ShardId, mark: Mark) -> bool:
+    def covers(self, shard: ShardId, mark: ShardPosition) -> bool:
         """Return whether the shard's applied state is at or beyond the causal token `mark`."""
         epoch = self._server.machine.epoch(shard)
         return mark.is_covered_by(epoch, self._server.replica.applied)
 
-    def _covers_all(self, marks: Sequence[tuple[ShardId, Mark]]) -> bool:
+    def _covers_all(self, marks: Sequence[tuple[ShardId, ShardPosition]]) -> bool:
         return all(self.covers(shard, mark) for shard, mark in marks)
 
     async def serve(self, frame: ReadFrame) -> ReadReply:
@@ -128,13 +132,13 @@ class ReplicaReads:
         rows, bytes_left = server.replica.store.reader, REPLY_BYTES_MAX
         for shard, (key, mark) in zip(shards, frame.reads, strict=True):
             if bytes_left <= 0:
-                results.append(Refusal(ReadFailureReason.REPLY_FULL))
+                results.append(ReadRejection(ReadFailureReason.REPLY_FULL))
                 continue
             found = machine.get(rows, shard, key)
             if isinstance(found, Answer):
                 results.append(machine.with_owner_hint(found, shard))
             elif mark.epoch and not self.covers(shard, mark):
-                results.append(Refusal(ReadFailureReason.BEHIND, self.age_ms))
+                results.append(ReadRejection(ReadFailureReason.BEHIND, self.age_ms))
             else:
                 bytes_left -= 0 if found.value is None else len(found.value)
                 results.append(ServedRow(found, machine.epoch(shard)))
@@ -145,7 +149,7 @@ SCAN_BYTES_MAX: Final = 4 * MIB
 """Maximum number of bytes scanned for one response."""
 _SPARE_ROWS: Final = 2
 """Rows read from each shard beyond its even share of a page. Few shards contribute more."""
-_REPLY_FULL: Final = Refusal(ReadFailureReason.REPLY_FULL)
+_REPLY_FULL: Final = ReadRejection(ReadFailureReason.REPLY_FULL)
 
 
 # Listings
@@ -156,7 +160,7 @@ class Merge(Protocol):
 
     def has_more(self, at: int) -> bool | None: ...
 
-    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]: ...
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]: ...
 
 
 async def serve_list(server: GroupServer, frame: ListFrame) -> ListReply:
@@ -190,7 +194,7 @@ async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListRepl
 
 def served_spans(
     server: GroupServer, frame: ListFrame, found: Sequence[Range | Answer]
-) -> tuple[list[ShardPage | Answer | Refusal], list[Range], list[int]]:
+) -> tuple[list[ShardPage | Answer | ReadRejection], list[Range], list[int]]:
     """Separate the shards that may be read from those that are rejected.
 
     Returns:
@@ -198,16 +202,16 @@ def served_spans(
         parts. The part of such a span is REPLY_FULL until the caller replaces it.
     """
     machine, reads = server.machine, ReplicaReads(server)
-    parts: list[ShardPage | Answer | Refusal] = []
+    parts: list[ShardPage | Answer | ReadRejection] = []
     spans: list[Range] = []
     positions: list[int] = []
     for (shard, _, mark), span in zip(frame.cursors, found, strict=True):
-        part: ShardPage | Answer | Refusal = _REPLY_FULL
+        part: ShardPage | Answer | ReadRejection = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
         if isinstance(span, Answer):
             part = machine.with_owner_hint(span, shard)
         elif mark.epoch and not reads.covers(shard, mark):
-            part = Refusal(ReadFailureReason.BEHIND, reads.age_ms)
+            part = ReadRejection(ReadFailureReason.BEHIND, reads.age_ms)
         else:
             positions.append(len(parts))
             spans.append(span)
@@ -295,9 +299,9 @@ class SmallestKeys:
             return None
         return bool(self._rows[at]) or not self._exhausted[at]
 
-    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
-        page: list[Listed] = []
+        page: list[ListEntry] = []
         bytes_left, heads_, all_rows = bytes_max, self._heads, self._rows
         while heads_ and len(page) < rows_max:
             key, at = heads_[0]
@@ -308,7 +312,7 @@ class SmallestKeys:
             if page and bytes_left < 0:
                 break
             value, version = decode_row(key, raw)
-            page.append(Listed(key, version, value if values else None))
+            page.append(ListEntry(key, version, value if values else None))
             rows.pop()
             if not rows and not self._exhausted[at]:
                 if not self._read_more(at, key):

@@ -24,10 +24,10 @@ from shardkv.limits import (
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     PASS_TIME_MS_MAX,
+    AdvanceShardAge,
     Command,
     ExpireSessions,
     OpenSession,
-    PassTime,
 )
 from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
@@ -141,7 +141,7 @@ class LeaderExpiryState:
         ):
             # Count each interval at most once, even if the proposal is lost.
             self._age_recorded_at[shard] = now
-            commands.append(PassTime(shard, _elapsed_ms(elapsed)))
+            commands.append(AdvanceShardAge(shard, _elapsed_ms(elapsed)))
         return commands
 
     def _read_note(
@@ -185,7 +185,7 @@ class LeaderExpiryState:
             stats = self._server.machine.idempotency_stats(rows, shard)
             if stats is not None and stats.records:
                 started = self._age_recorded_at.get(shard, self._scanned_at)
-                commands.append(PassTime(shard, _elapsed_ms(now - started)))
+                commands.append(AdvanceShardAge(shard, _elapsed_ms(now - started)))
                 self._age_recorded_at[shard] = now
         await self._propose(commands)
 
@@ -212,7 +212,7 @@ class LeaderExpiryState:
             stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
             if opened is None or stats is None:
                 continue
-            note, positions = SessionId(opened.facts[0]), [position for _, position in sessions]
+            note, positions = opened.session, [position for _, position in sessions]
             recorded_at = self._age_recorded_at.setdefault(shard, self._loop.time())
             # All of these sessions have been idle since this age.
             age = stats.age + int((sessions[-1][0] - recorded_at) * 1000)

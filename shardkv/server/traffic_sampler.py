@@ -22,7 +22,7 @@ from typing import Final
 from shardkv.protocol.commands import Batch, Commit, HintedWrite, Mutation, Prepare, RenewTtls
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import FailureReason, Operation, Proposal
-from shardkv.protocol.reads import KeyRead, Refusal
+from shardkv.protocol.reads import KeyRead, ReadRejection
 from shardkv.routing import Routing
 from shardkv.types import Answer, Code
 from shardkv.util.heavy_hitters import HeavyHitters
@@ -44,7 +44,7 @@ _WINDOW_SAMPLES: Final = 50
 _WINDOW_SECONDS: Final = 1.0
 """The interval is adjusted after this many samples or seconds, whichever comes first."""
 _RESCALE_SECONDS: Final = 30 * DECAY_SECONDS
-_REDIRECTS: Final = (Code.WRONG_GROUP, Code.NOT_READY, Code.ELSEWHERE)
+_REDIRECTS: Final = (Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL)
 
 
 class Traffic:
@@ -152,7 +152,7 @@ def _was_served(result: object) -> bool:
     """Return whether an operation ran here. If not, the node that serves its retry counts it."""
     if isinstance(result, Answer):
         return result.code not in _REDIRECTS
-    return not isinstance(result, (FailureReason, Refusal))
+    return not isinstance(result, (FailureReason, ReadRejection))
 
 
 def _written_keys(proposal: Proposal) -> Sequence[bytes]:

@@ -4,7 +4,7 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.usage import (
     HOT,
     RATE_SCALE,
@@ -34,7 +34,7 @@ class UsageService:
         self._service, self._sizes = service, sizes
         transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
         transport.serve(HOT, rpc_handler(HotRequest, self.hot))
-        transport.serve(SIZES, rpc_handler(Nothing, self.sizes))
+        transport.serve(SIZES, rpc_handler(Empty, self.sizes))
 
     async def scan(self, request: ScanRequest) -> ScanReply:
         """Run one step of a scan after a read barrier, on the leader or a follower."""
@@ -80,7 +80,7 @@ class UsageService:
         ]
         return HotReply(tuple(shards), keys(sampler.reads), keys(sampler.writes))
 
-    async def sizes(self, _: Nothing) -> SizesReply:
+    async def sizes(self, _: Empty) -> SizesReply:
         latest = sorted(self._sizes.latest().items())
         return SizesReply(tuple([ShardBytes(at, one.size, one.file_size) for at, one in latest]))
 

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from raft.disk.overlay import Overlay
 from raft.host.sessions import Command as SessionCommand
-from raft.host.sessions import Recorded, Verdict
+from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
 from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import decode_answer
@@ -22,7 +22,7 @@ from shardkv.protocol.commands import (
     Op,
     Prepare,
     RenewTtls,
-    Stamp,
+    WriteStamp,
 )
 from shardkv.protocol.files import HEAD
 from shardkv.statemachine.idempotency import (
@@ -56,7 +56,7 @@ def write(
     value: bytes,
     if_version: Version | None,
     rows: Rows,
-    stamp: Stamp = NO_STAMP,
+    stamp: WriteStamp = NO_STAMP,
 ) -> Answer:
     """Execute one write or reject it permanently. The caller records either result.
 
@@ -121,9 +121,9 @@ def run_idempotent(
     if type(recorded) is bytes:
         return decode_answer(recorded)
     if recorded is not None:
-        return Answer(Code.NAME_REUSED)
+        return Answer(Code.IDEMPOTENCY_KEY_REUSED)
     if not table.ensure_capacity():
-        return Answer(Code.NAMES_FULL, (machine.idempotency_keys_max,))
+        return Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (machine.idempotency_keys_max,))
     answer = execute()
     table.record(once, digest, answer.encode())
     return answer
@@ -149,7 +149,7 @@ def record_result(
 
 
 def replay_result(
-    held: HeldShard, command: _MultiResultCommand, outcome: Recorded, rows: Rows
+    held: HeldShard, command: _MultiResultCommand, outcome: RecordedResult, rows: Rows
 ) -> Answer:
     """Return the result that the command had when it was first applied."""
     held.sessions.acknowledge(rows, command.session, command.floor)
@@ -160,15 +160,15 @@ def replay_result(
     return answer
 
 
-def session_rejection(machine: OwnedShards, verdict: Verdict) -> Answer:
+def session_rejection(machine: OwnedShards, verdict: SequenceCheck) -> Answer:
     match verdict:
-        case Verdict.STALE:
+        case SequenceCheck.STALE:
             return Answer(Code.SEQUENCE_STALE)
-        case Verdict.EXPIRED:
+        case SequenceCheck.EXPIRED:
             return Answer(Code.SESSION_EXPIRED)
-        case Verdict.OVER_WINDOW:
+        case SequenceCheck.OVER_WINDOW:
             return Answer(Code.SEQUENCE_OVER_WINDOW, (machine.window,))
-        case Verdict.REUSED:
+        case SequenceCheck.REUSED:
             return Answer(Code.SEQUENCE_REUSED)
-        case Verdict.FRESH:
+        case SequenceCheck.FRESH:
             raise AssertionError("a fresh command must be applied, not rejected")

@@ -16,10 +16,11 @@ key below the copy's prefix      value
 
 `created` is the shard's *age* when the record was written: the time in milliseconds for which
 leaders have served the shard, as measured by those leaders and committed through the log
-(`PassTime`). No wall clock is involved. Every replica therefore expires the same records, a wrong
-clock cannot expire one early, and a shard does not age while its group is down or while it is in a
-backup. The time between a leader's last `PassTime` and the start of its successor, about a minute,
-is not counted. A record may thus be retained for more than 24 hours, but never for less.
+(`AdvanceShardAge`). No wall clock is involved. Every replica therefore expires the same records, a
+wrong clock cannot expire one early, and a shard does not age while its group is down or while it is
+in a backup. The time between a leader's last `AdvanceShardAge` and the start of its successor,
+about a minute, is not counted. A record may thus be retained for more than 24 hours, but never for
+less.
 
 Invariant (C3): a request with an idempotency key is applied at most once. The lookup, the write and
 the new record are one command in one log, and that command does none of them if the shard is not
@@ -37,12 +38,12 @@ from raft.ports import Reader, Rows
 from shardkv.protocol.commands import PASS_TIME_MS_MAX, TOKEN_BYTES, IdempotencyKey
 
 PASS_TIME_SECONDS: Final = 50.0
-"""The leader proposes `PassTime` once this many seconds have accumulated, about once a minute.
+"""The leader proposes `AdvanceShardAge` after this many seconds, about once a minute.
 
 Time that has accumulated since the last proposal is lost when the leader changes.
 """
 RETENTION_MS: Final = 24 * 3600 * 1000 + PASS_TIME_MS_MAX
-"""Retention: 24 hours plus one `PassTime`, since a record may be written just before one."""
+"""Retention: 24 hours plus one `AdvanceShardAge`, since a record may be written just before one."""
 IDEMPOTENCY_KEYS_MAX: Final = 100_000
 """Maximum number of idempotency keys per shard, about 12 MB if each is for a single write.
 
@@ -61,10 +62,10 @@ _STATS: Final = Struct(">BQQ")
 _EXPIRED_PER_INSERT: Final = 2
 """Expired records deleted per new record. More than one, so that cleanup outpaces insertion."""
 EXPIRED_PER_PASS_TIME: Final = 1024
-"""Expired records deleted per `PassTime`. The leader proposes another while more remain."""
+"""Expired records deleted per `AdvanceShardAge`. The leader proposes another while more remain."""
 
 
-class OnceRowDamaged(Exception):
+class IdempotencyRowDamaged(Exception):
     """An idempotency row is not in the format that this version writes. The replica must stop."""
 
 
@@ -184,7 +185,7 @@ def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
     if row is None:
         return IdempotencyStats(0, 0)
     if len(row) != _STATS.size or row[0] != _FORMAT:
-        raise OnceRowDamaged(
+        raise IdempotencyRowDamaged(
             f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
         )
     _, age, records = _STATS.unpack(row)
@@ -209,7 +210,7 @@ def _expired_end(prefix: bytes, age: int) -> bytes:
 
 def _decode_record(row: bytes) -> tuple[int, bytes, bytes]:
     if len(row) < _HEAD.size or row[0] != _FORMAT:
-        raise OnceRowDamaged(
+        raise IdempotencyRowDamaged(
             f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
         )
     _, created, digest = _HEAD.unpack_from(row)

@@ -29,7 +29,7 @@ from struct import Struct
 from typing import Final
 
 from raft.ports import Reader, Rows
-from shardkv.protocol.commands import NO_STAMP, Stamp
+from shardkv.protocol.commands import NO_STAMP, WriteStamp
 from shardkv.statemachine.rows import RowDamaged
 
 BUCKETS: Final = 1024
@@ -86,13 +86,13 @@ class KeyHistory:
         fields = [_PREFIX.pack(since, len(each)) + each for each, since in self._horizons.items()]
         rows.put(self._prefix + b"g", bytes([_FORMAT]) + b"".join(fields))
 
-    def record_writer(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+    def record_writer(self, rows: Rows, key: bytes, version: int, stamp: WriteStamp) -> None:
         """Record the writer of this version, if the key is tracked and the writer is known."""
         if stamp.writer and self.is_tracked(key):
             row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
             rows.put(self._prefix + b"w" + key, row)
 
-    def record_delete(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+    def record_delete(self, rows: Rows, key: bytes, version: int, stamp: WriteStamp) -> None:
         """Record the delete of a tracked key."""
         writer_key = self._prefix + b"w" + key
         if rows.get(writer_key) is not None:
@@ -118,7 +118,7 @@ class KeyHistory:
         horizons = [since for prefix, since in self._horizons.items() if key.startswith(prefix)]
         return max(evicted, min(horizons))
 
-    def last_writer(self, rows: Reader, key: bytes, version: int) -> tuple[Stamp, bool]:
+    def last_writer(self, rows: Reader, key: bytes, version: int) -> tuple[WriteStamp, bool]:
         """Return the key's last known stamp, and whether that write produced its current state.
 
         Args:
@@ -132,7 +132,7 @@ class KeyHistory:
             if len(row) != _WRITER.size or row[0] != _FORMAT:
                 raise RowDamaged(writer_key, row)
             _, put_version, writer, counter = _WRITER.unpack(row)
-            return Stamp(writer, counter), put_version == version
+            return WriteStamp(writer, counter), put_version == version
         bucket_key, key_hash = self._locate(key)
         tombstone = _read_bucket(rows, bucket_key)[1].get(key_hash)
         return (NO_STAMP, False) if tombstone is None else (tombstone[1], version == 0)
@@ -144,7 +144,7 @@ class KeyHistory:
         return self._prefix + b"h" + bucket.to_bytes(2, "big"), digest[:_HASH_BYTES]
 
 
-def _read_bucket(rows: Reader, key: bytes) -> tuple[int, dict[bytes, tuple[int, Stamp]]]:
+def _read_bucket(rows: Reader, key: bytes) -> tuple[int, dict[bytes, tuple[int, WriteStamp]]]:
     """Return a bucket's highest evicted version and its tombstones, oldest first."""
     row = rows.get(key)
     if row is None:
@@ -153,6 +153,6 @@ def _read_bucket(rows: Reader, key: bytes) -> tuple[int, dict[bytes, tuple[int, 
         raise RowDamaged(key, row)
     evicted: int = _BUCKET.unpack_from(row)[1]
     return evicted, {
-        key_hash: (version, Stamp(writer, counter))
+        key_hash: (version, WriteStamp(writer, counter))
         for key_hash, version, writer, counter in _TOMBSTONE.iter_unpack(row[_BUCKET.size :])
     }

@@ -15,8 +15,8 @@ moves shard s from group A to group B.
    the rows named by the change rows. Each chunk is a command in B's log. B stages a chunk only if
    it belongs to the same transfer and starts at the cursor where the previous chunk ended. Late,
    duplicate and reordered chunks therefore change nothing, all replicas of B stage the same data,
-   and a new leader of B can resume. `Restart` starts over with a new copy ID, and B then stages
-   that transfer from the beginning under a new generation.
+   and a new leader of B can resume. `RestartTransfer` starts over with a new copy ID, and B then
+   stages that transfer from the beginning under a new generation.
 3. *Freeze.* A applies `Freeze(n, copy ID)`. From this entry on, s is LEAVING and none of its rows
    change. A write that was admitted before the freeze but is applied after it is rejected at apply
    time by `StoreMachine._mutate`, so safety does not depend on the admission check (S9). The number
@@ -59,15 +59,15 @@ from shardkv.limits import (
     SLOTS,
 )
 from shardkv.protocol.commands import (
-    Abandoned,
+    AbandonTransfer,
     Chunk,
     Configure,
     Drop,
     Freeze,
     Install,
-    Raise,
-    Renew,
-    Restart,
+    RaiseFeatureLevel,
+    RecoverMigration,
+    RestartTransfer,
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
@@ -290,11 +290,11 @@ class OwnedShards:
         if config.number == self.config_number:  # S7: a duplicate succeeds, an older one is a no-op
             return DONE
         if config.number < self.config_number:
-            return Answer(Code.OLD, (self.config_number,))
+            return Answer(Code.STALE_CONFIG, (self.config_number,))
         if config.number != self.config_number + 1:
-            return Answer(Code.NOT_NEXT, (self.config_number,))
+            return Answer(Code.CONFIG_OUT_OF_ORDER, (self.config_number,))
         if self._migrating:
-            return Answer(Code.UNSETTLED, (self.config_number,))
+            return Answer(Code.MIGRATION_IN_PROGRESS, (self.config_number,))
 
         if not self._matches_history(config):
             return _BAD_COMMAND
@@ -319,7 +319,7 @@ class OwnedShards:
         rows.put(CONFIG_KEY, encode_config_row(command.config, self.level))
         return DONE
 
-    def _raise_level(self, command: Raise, rows: Rows) -> Answer:
+    def _raise_level(self, command: RaiseFeatureLevel, rows: Rows) -> Answer:
         """Raise the feature level, so that the group accepts a newer command format.
 
         The leader proposes this once every node has reported support for the format. The level is
@@ -362,7 +362,7 @@ class OwnedShards:
         for changes in logs:
             changes.bytes_max = LATEST_BYTES_MAX // len(logs)
 
-    def _abandon(self, index: Index, command: Abandoned, rows: Rows) -> Answer:
+    def _abandon(self, index: Index, command: AbandonTransfer, rows: Rows) -> Answer:
         """Stop waiting for the groups that a later configuration abandons as permanently lost."""
         config = _decode_logged_config(command.config, index)
         if not self._has_same_shard_count(config, index):
@@ -463,9 +463,9 @@ class OwnedShards:
         may have served the shard again between the parking and the request's configuration.
 
         Returns:
-            The shard, or a rejection. OLD means that the shard was dropped because the destination
-            or a later owner has installed it. OUT_OF_STEP means that this replica has not reached
-            that configuration or copy ID yet, and the caller should retry.
+            The shard, or a rejection. STALE_CONFIG means that the shard was dropped because the
+            destination or a later owner has installed it. TRANSFER_MISMATCH means that this replica
+            has not reached that configuration or copy ID yet, and the caller should retry.
         """
         _, shard, number, copy_id, *_ = request
         if not 0 <= shard < self.nshards:
@@ -474,16 +474,16 @@ class OwnedShards:
         record = held.record
         dropped = record.phase is Phase.ABSENT and record.number == number > 0
         if number < record.number or dropped:
-            return Answer(Code.OLD, (record.number,))
+            return Answer(Code.STALE_CONFIG, (record.number,))
         if record.phase not in (Phase.MOVING, Phase.LEAVING) or record.number != number:
-            return transitions.OUT_OF_STEP
+            return transitions.TRANSFER_MISMATCH
         if copy_id > record.copy_id:
-            return transitions.OUT_OF_STEP
+            return transitions.TRANSFER_MISMATCH
         if not self.is_named and not epochs.is_renewed(record.copy_id):
             # The group was recovered and has not restarted this transfer yet (`transitions.renew`).
             # A destination that staged rows which this group has lost would mix two different
             # states of the shard and continue with the resulting sessions.
-            return transitions.OUT_OF_STEP
+            return transitions.TRANSFER_MISMATCH
         assert held.changes is not None, record
         frozen = record.phase is Phase.LEAVING
         # Feature level 2 adds no rows that a group at level 1 cannot read.
@@ -509,7 +509,7 @@ class OwnedShards:
         otherwise ignore the shard's locks and TTLs.
         """
         if self.level < command.level:
-            return Answer(Code.TOO_EARLY, (self.level,))
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         after = transitions.fence(held.record, command) or transitions.stage(
             held.record, command, self._index
         )
@@ -532,13 +532,13 @@ class OwnedShards:
         after = transitions.fence(held.record, command) or transitions.freeze(held.record, command)
         return self._apply_transition(held, after, rows)
 
-    def _restart(self, held: HeldShard, command: Restart, rows: Rows) -> Answer:
+    def _restart(self, held: HeldShard, command: RestartTransfer, rows: Rows) -> Answer:
         after = transitions.fence(held.record, command)
         return self._apply_transition(
             held, after or transitions.restart(held.record, command, self._index), rows
         )
 
-    def _renew(self, held: HeldShard, command: Renew, rows: Rows) -> Answer:
+    def _renew(self, held: HeldShard, command: RecoverMigration, rows: Rows) -> Answer:
         """Restart or abandon a shard's migration after this group was recovered.
 
         This also skips the session IDs and versions that lost entries may have issued. `_configure`

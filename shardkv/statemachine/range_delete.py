@@ -31,7 +31,7 @@ from raft.ports import Reader, Rows
 from shardkv.limits import KIB
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.internal_keys import HOME, Verdict, form_of, is_specific
+from shardkv.protocol.internal_keys import HOME, RowKind, form_of, is_specific
 from shardkv.protocol.range_delete_codec import DEFERRING_FORMAT, FORMAT
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_key
 from shardkv.statemachine.rows import (
@@ -147,7 +147,7 @@ def _action(
         if command.defers and (form is HOME or needs_range):
             return _Action.DEFER
         has_ttl = held.ttls.lookup(rows, key, row_version(key, row)) is not None
-        if form.classify(key, row[ROW_OVERHEAD_BYTES:], has_ttl) is not Verdict.USER:
+        if form.classify(key, row[ROW_OVERHEAD_BYTES:], has_ttl) is not RowKind.USER:
             return _Action.SKIP
     is_head = command.defers and row.startswith(_HEADS, ROW_OVERHEAD_BYTES)
     return _Action.DEFER if is_head else _Action.DELETE
@@ -161,7 +161,7 @@ def _may_be_deleted(key: bytes, level: int) -> bool:
     form = form_of(key)
     if form is None or form.level > level:
         return True
-    return form.classify(key, None, None) is not Verdict.INTERNAL
+    return form.classify(key, None, None) is not RowKind.INTERNAL
 
 
 def visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:

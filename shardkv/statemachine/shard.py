@@ -34,7 +34,7 @@ from typing import Final
 from raft.host.sessions import SessionTable
 from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.protocol.commands import NO_STAMP, Stamp
+from shardkv.protocol.commands import NO_STAMP, WriteStamp
 from shardkv.statemachine.batches import BatchResults
 from shardkv.statemachine.change_log import ChangeLog, count_changes
 from shardkv.statemachine.epochs import config_of_version
@@ -167,7 +167,7 @@ class HeldShard:
             self.highest_deleted = version
             self.store_versions(rows)
 
-    def add_tombstone(self, key: bytes, rows: Rows, stamp: Stamp = NO_STAMP) -> None:
+    def add_tombstone(self, key: bytes, rows: Rows, stamp: WriteStamp = NO_STAMP) -> None:
         """Leave a tombstone if the key is tracked, even if the key was already absent.
 
         The delete takes a new version, so it is above the horizon of every earlier hinted write.

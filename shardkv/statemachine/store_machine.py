@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
-from raft.host.sessions import Recorded, Verdict
+from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
@@ -26,8 +26,8 @@ from shardkv.protocol import hinted_codec, range_delete_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
     NO_STAMP,
-    Abandoned,
-    At,
+    AbandonTransfer,
+    AdvanceShardAge,
     Batch,
     BatchWrite,
     Chunk,
@@ -36,10 +36,10 @@ from shardkv.protocol.commands import (
     Configure,
     DeleteRange,
     Drop,
-    Expire,
+    ExpireKeys,
     ExpireSessions,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Freeze,
     HintedWrite,
     IdempotencyKey,
@@ -48,16 +48,16 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
     OpenSessionFor,
-    PassTime,
     Prepare,
-    Raise,
-    Renew,
+    RaiseFeatureLevel,
+    RecoverMigration,
     RenewTtls,
-    Restart,
-    Settle,
-    Stamp,
+    ResolveOutcome,
+    RestartTransfer,
     TrackKeys,
     TransactionId,
+    WithShardTimes,
+    WriteStamp,
 )
 from shardkv.statemachine import execution, ttl_commands, two_phase_commit
 from shardkv.statemachine.idempotency import (
@@ -87,8 +87,8 @@ _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 # Every write needs these, and looking up an enum member takes 60 ns.
 _OK: Final = Code.OK
 _DELETE: Final = Op.DELETE
-_FRESH: Final = Verdict.FRESH
-_NAMES_FULL: Final = Code.NAMES_FULL
+_FRESH: Final = SequenceCheck.FRESH
+_TOO_MANY_IDEMPOTENCY_KEYS: Final = Code.TOO_MANY_IDEMPOTENCY_KEYS
 LAZY_DIGEST_BYTES_MAX: Final = 512
 """Maximum size of a command whose digest is computed lazily.
 
@@ -103,19 +103,19 @@ ShardCommand: TypeAlias = (
     | Commit
     | Prepare
     | Finish
-    | Settle
-    | Forget
-    | Expire
+    | ResolveOutcome
+    | ForgetOutcomes
+    | ExpireKeys
     | RenewTtls
     | OpenSession
     | OpenSessionFor
     | ExpireSessions
-    | PassTime
+    | AdvanceShardAge
     | Chunk
     | Install
     | Freeze
-    | Restart
-    | Renew
+    | RestartTransfer
+    | RecoverMigration
     | Drop
 )
 """The commands that are addressed to one shard, apart from `Mutation`."""
@@ -177,7 +177,7 @@ class StoreMachine(OwnedShards):
         row = rows.get(row_key)
         return ABSENT if row is None else decode_row(row_key, row)
 
-    def last_writer(self, rows: Reader, shard: ShardId, key: bytes, version: int) -> Stamp:
+    def last_writer(self, rows: Reader, shard: ShardId, key: bytes, version: int) -> WriteStamp:
         """Return the stamp of the write that left the key at its current version, if it had one."""
         stamp, is_current = self.shards[shard].history.last_writer(rows, key, version)
         return stamp if is_current else NO_STAMP
@@ -290,11 +290,11 @@ class StoreMachine(OwnedShards):
             return self._mutate(decoded, rows)
         if isinstance(decoded, Configure):
             return self._configure(index, decoded, rows)
-        if isinstance(decoded, Abandoned):
+        if isinstance(decoded, AbandonTransfer):
             return self._abandon(index, decoded, rows)
-        if isinstance(decoded, Raise):
+        if isinstance(decoded, RaiseFeatureLevel):
             return self._raise_level(decoded, rows)
-        if isinstance(decoded, At):
+        if isinstance(decoded, WithShardTimes):
             result = ttl_commands.apply_times(self, decoded, rows, self._decode)
             if isinstance(result, Answer):
                 return result
@@ -322,11 +322,11 @@ class StoreMachine(OwnedShards):
                 return two_phase_commit.prepare(self, held, command, rows)
             case Finish():
                 return two_phase_commit.finish(self, held, command, rows)
-            case Settle():
+            case ResolveOutcome():
                 return two_phase_commit.settle(self, held, command, rows)
-            case Forget():
+            case ForgetOutcomes():
                 return two_phase_commit.forget(self, held, command, rows)
-            case Expire():
+            case ExpireKeys():
                 return ttl_commands.expire(self, held, command, rows)
             case RenewTtls():
                 return ttl_commands.renew_ttls(self, held, command, rows)
@@ -336,7 +336,7 @@ class StoreMachine(OwnedShards):
                 return self._open_session_for(held, command, rows)
             case ExpireSessions():
                 return self._expire_sessions(held, command, rows)
-            case PassTime():
+            case AdvanceShardAge():
                 return self._pass_time(held, command, rows)
             case Chunk():
                 return self._stage_chunk(held, command, rows)
@@ -344,9 +344,9 @@ class StoreMachine(OwnedShards):
                 return self._install(held, command, rows)
             case Freeze():
                 return self._freeze(held, command, rows)
-            case Restart():
+            case RestartTransfer():
                 return self._restart(held, command, rows)
-            case Renew():
+            case RecoverMigration():
                 return self._renew(held, command, rows)
             case Drop():
                 return self._drop(held, command, rows)
@@ -381,17 +381,17 @@ class StoreMachine(OwnedShards):
                 if once is None
                 else self._write_idempotent(held, command, once, rows)
             )
-            if answer.code is _NAMES_FULL:
+            if answer.code is _TOO_MANY_IDEMPOTENCY_KEYS:
                 return answer  # not recorded either
             is_plain_delete = op is _DELETE and once is None
             if is_plain_delete and answer.code is _OK and held.history.is_tracked(key):
                 answer = Answer(_OK, (0, held.highest_deleted))  # the base of a later hinted write
             held.sessions.record(rows, session, seq, floor, identity, answer)
             return answer
-        if type(outcome) is Recorded:
+        if type(outcome) is RecordedResult:
             held.sessions.acknowledge(rows, session, floor)
             return decode_answer(outcome.result)
-        assert isinstance(outcome, Verdict)
+        assert isinstance(outcome, SequenceCheck)
         return execution.session_rejection(self, outcome)
 
     def _write_idempotent(
@@ -410,16 +410,16 @@ class StoreMachine(OwnedShards):
     def _hinted_write(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
         """Apply a hinted write at most once, as `_mutate` applies an ordinary one."""
         if self.level < hinted_codec.FORMAT:
-            return Answer(Code.TOO_EARLY, (self.level,))
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         rows = self.track_changes(held, rows)
         session, seq, floor, digest = command.session, command.seq, command.floor, command.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
-        if isinstance(outcome, Recorded):
+        if isinstance(outcome, RecordedResult):
             held.sessions.acknowledge(rows, session, floor)
             return decode_answer(outcome.result)
-        if outcome is not Verdict.FRESH:
+        if outcome is not SequenceCheck.FRESH:
             return execution.session_rejection(self, outcome)
         if held.txns.is_locked(command.key):
             return LOCKED
@@ -451,7 +451,7 @@ class StoreMachine(OwnedShards):
 
     def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
         if self.level < hinted_codec.FORMAT:
-            return Answer(Code.TOO_EARLY, (self.level,))
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         held.history.track(self.track_changes(held, rows), command.prefixes, held.highest_deleted)
@@ -465,7 +465,7 @@ class StoreMachine(OwnedShards):
         _, session, seq, floor, _, once = batch
         digest = batch.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
-        if outcome is Verdict.FRESH:
+        if outcome is SequenceCheck.FRESH:
             if held.txns.has_conflict((), batch.writes):
                 return LOCKED
             answer = (
@@ -480,25 +480,25 @@ class StoreMachine(OwnedShards):
                     lambda: self._write_all(held, batch.writes, rows),
                 )
             )
-            if answer.code is Code.NAMES_FULL:
+            if answer.code is Code.TOO_MANY_IDEMPOTENCY_KEYS:
                 return answer
             execution.record_result(held, batch, digest, answer, rows)
             return answer
-        if isinstance(outcome, Verdict):
+        if isinstance(outcome, SequenceCheck):
             return execution.session_rejection(self, outcome)
         return execution.replay_result(held, batch, outcome, rows)
 
     def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
         """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
         if self.level < range_delete_codec.format_of(command):
-            return Answer(Code.TOO_EARLY, (self.level,))
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         rows, digest = self.track_changes(held, rows), command.digest
         outcome = held.sessions.check(rows, command.session, command.seq, command.floor, digest)
-        if isinstance(outcome, Recorded):
+        if isinstance(outcome, RecordedResult):
             return execution.replay_result(held, command, outcome, rows)
-        if outcome is not Verdict.FRESH:
+        if outcome is not SequenceCheck.FRESH:
             return execution.session_rejection(self, outcome)
         step = delete_step(held, command, rows, self.level)
         if step is None:
@@ -538,7 +538,7 @@ class StoreMachine(OwnedShards):
                 dropped += 1
         return Answer(Code.OK, (dropped,))
 
-    def _pass_time(self, held: HeldShard, command: PassTime, rows: Rows) -> Answer:
+    def _pass_time(self, held: HeldShard, command: AdvanceShardAge, rows: Rows) -> Answer:
         """Advance the shard's age, unless the shard is frozen (S4)."""
         if not held.serves:
             return self.not_served(held)
@@ -626,7 +626,7 @@ class StoreMachine(OwnedShards):
         sessions = self.shards[command.shard].sessions
         digest = command.digest
         verdict = sessions.check(rows, command.session, command.seq, command.floor, digest)
-        return verdict is Verdict.FRESH
+        return verdict is SequenceCheck.FRESH
 
     # Listing
 
@@ -671,5 +671,5 @@ class StoreMachine(OwnedShards):
 
 
 def _base_of(held: HeldShard, version: int) -> tuple[int, int]:
-    """Return the fields of the `Base` of a key that has this version now."""
+    """Return the fields of the `BaseVersion` of a key that has this version now."""
     return version, 0 if version else held.highest_deleted

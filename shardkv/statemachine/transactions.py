@@ -9,9 +9,9 @@ its writes. It has the following properties:
    *every* shard involved. Otherwise, this replica would issue different versions than one that has
    restarted.
 2. *Every shard must be served here when the entry is applied.* If one is not, the result is
-   `ELSEWHERE` and nothing changes, not even the session. The same command can still be applied once
-   the shards are in one group again. An outgoing shard therefore takes part in a transaction either
-   before its freeze or not at all.
+   `SHARD_NOT_LOCAL` and nothing changes, not even the session. The same command can still be
+   applied once the shards are in one group again. An outgoing shard therefore takes part in a
+   transaction either before its freeze or not at all.
 3. *It stays atomic during shard migration.* Each applied row gets a change row in the change log of
    its own shard. A transfer in progress may contain only part of the transaction. However, the
    destination does not serve a shard until it has everything that the shard contained at the
@@ -42,7 +42,7 @@ from shardkv.protocol.commands import (
     CheckKind,
     Commit,
     Op,
-    Part,
+    Participant,
 )
 from shardkv.statemachine import execution
 from shardkv.statemachine.ownership import OwnedShards
@@ -62,7 +62,7 @@ Puts: TypeAlias = tuple[BatchWrite, ...]
 """Writes for which `are_puts` is true."""
 
 
-def transact(machine: OwnedShards, parts: tuple[Part, ...], rows: Rows) -> Answer:
+def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -> Answer:
     """Evaluate all checks and apply all writes, or reject permanently without side effects."""
     before = 0
     for shard, checks, _ in parts:
@@ -116,7 +116,7 @@ def transact_idempotent(
     )
 
 
-def _are_plain_puts(machine: OwnedShards, parts: tuple[Part, ...]) -> bool:
+def _are_plain_puts(machine: OwnedShards, parts: tuple[Participant, ...]) -> bool:
     """Return whether all writes are unconditional puts and no shard is being transferred.
 
     During a transfer, the overlay ensures that each row is tracked once per transaction,

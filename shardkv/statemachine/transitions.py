@@ -1,9 +1,9 @@
 """Transitions of a shard's record for each configuration change and migration step.
 
 Each step carries its configuration number and, if it concerns a transfer, the copy ID. A step that
-is late, duplicated or meant for another transfer returns DONE, OLD or OUT_OF_STEP and changes
-nothing (S7). These functions only compute the new record. The state machine stores it and writes
-the other rows of the step.
+is late, duplicated or meant for another transfer returns DONE, STALE_CONFIG or TRANSFER_MISMATCH
+and changes nothing (S7). These functions only compute the new record. The state machine stores it
+and writes the other rows of the step.
 """
 
 from typing import Final
@@ -16,8 +16,8 @@ from shardkv.protocol.commands import (
     Drop,
     Freeze,
     Install,
-    Renew,
-    Restart,
+    RecoverMigration,
+    RestartTransfer,
     ShardStep,
     changes_cursor,
 )
@@ -26,7 +26,7 @@ from shardkv.statemachine.phases import Event, Phase, next_phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import DONE, NO_COPY, Answer, Code, CopyId, Generation
 
-OUT_OF_STEP: Final = Answer(Code.OUT_OF_STEP)
+TRANSFER_MISMATCH: Final = Answer(Code.TRANSFER_MISMATCH)
 
 Outcome = ShardRecord | Answer
 
@@ -77,8 +77,8 @@ def assign(
 def fence(record: ShardRecord, step: ShardStep) -> Answer | None:
     """Return the rejection for a step of another configuration, or None if the numbers match."""
     if step.number < record.number:
-        return Answer(Code.OLD, (record.number,))
-    return None if step.number == record.number else OUT_OF_STEP
+        return Answer(Code.STALE_CONFIG, (record.number,))
+    return None if step.number == record.number else TRANSFER_MISMATCH
 
 
 def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
@@ -92,18 +92,18 @@ def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
     if _is_installed(record):
         return DONE  # a duplicate that arrived after the install
     if record.phase is not Phase.ARRIVING:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     if record.copy_id in (NO_COPY, chunk.copy_id):
         if chunk.cursor < record.cursor:
             return DONE  # a duplicate of a chunk that is already staged
         if chunk.cursor != record.cursor:
-            return OUT_OF_STEP
+            return TRANSFER_MISMATCH
         return record._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
     if chunk.copy_id > record.copy_id and not chunk.cursor and int(record.generation) != index:
         return record._replace(
             generation=Generation(index), copy_id=chunk.copy_id, cursor=chunk.next_cursor
         )
-    return OUT_OF_STEP
+    return TRANSFER_MISMATCH
 
 
 def install(record: ShardRecord, step: Install) -> Outcome:
@@ -114,9 +114,9 @@ def install(record: ShardRecord, step: Install) -> Outcome:
     if _is_installed(record):
         return DONE
     if record.phase is not Phase.ARRIVING:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     if record.copy_id != step.copy_id or record.cursor != changes_cursor(step.end):
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     return ShardRecord(
         next_phase(record.phase, Event.INSTALLED),
         number=record.number,
@@ -128,24 +128,24 @@ def install(record: ShardRecord, step: Install) -> Outcome:
 def freeze(record: ShardRecord, step: Freeze) -> Outcome:
     """Freeze the shard at the source, which stops serving it from this entry on."""
     if record.copy_id != step.copy_id:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     if record.phase is Phase.LEAVING:
         return DONE
     if record.phase is not Phase.MOVING:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     return record._replace(phase=next_phase(record.phase, Event.FROZEN))
 
 
-def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
+def restart(record: ShardRecord, step: RestartTransfer, index: Index) -> Outcome:
     """Restart the transfer at the source under a new copy ID.
 
     A copy ID is a log index and must be unique, so a second start within the same entry is
     rejected.
     """
     if record.phase is not Phase.MOVING or record.copy_id != step.copy_id:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     if int(record.copy_id) == index:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     return record._replace(
         phase=next_phase(record.phase, Event.RESTARTED),
         copy_id=CopyId(index),
@@ -153,7 +153,7 @@ def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
     )
 
 
-def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
+def renew(record: ShardRecord, step: RecoverMigration, index: Index) -> Outcome:
     """Return a migrating shard's record after a recovery that may have lost migration steps.
 
     The group admits no clients until it reaches configuration `step.recovered_in`
@@ -173,7 +173,7 @@ def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
     """
     if step.arriving:
         if record.phase is not Phase.ARRIVING:
-            return OUT_OF_STEP
+            return TRANSFER_MISMATCH
         return ShardRecord(
             next_phase(record.phase, Event.ABANDONED),
             number=record.number,
@@ -181,7 +181,7 @@ def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
             generation=Generation(index),
         )
     if record.phase not in (Phase.MOVING, Phase.LEAVING):
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     if is_renewed(record.copy_id):
         return DONE
     event = Event.FROZEN if record.phase is Phase.MOVING else Event.RENEWED
@@ -200,7 +200,7 @@ def drop(record: ShardRecord, step: Drop) -> Outcome:
     if record.phase is Phase.ABSENT:
         return DONE
     if record.phase is not Phase.LEAVING:
-        return OUT_OF_STEP
+        return TRANSFER_MISMATCH
     return ShardRecord(
         next_phase(record.phase, Event.CONFIRMED), number=record.number, taken_in=record.taken_in
     )

@@ -19,15 +19,15 @@ removes the key's version.
 
 Every key with a TTL eventually expires, and none expires early:
 
-1. *Expiry is deterministic.* A key expires only through an `Expire` command in the log,
+1. *Expiry is deterministic.* A key expires only through an `ExpireKeys` command in the log,
    identically on every replica. Reads never consult a clock.
-2. *No key expires early.* `Expire` reads both the TTL entry and the data row. It deletes the key
-   only if the entry names the row's version and is due according to the time recorded in the log.
-   `server/key_expiry.py` explains why that time never runs ahead.
+2. *No key expires early.* `ExpireKeys` reads both the TTL entry and the data row. It deletes the
+   key only if the entry names the row's version and is due according to the time recorded in the
+   log. `server/key_expiry.py` explains why that time never runs ahead.
 3. *No key is missed.* Every TTL entry has exactly one index row, at time `check_at <= due`. A
-   renewal or a longer TTL leaves the index row in place, and the `Expire` that reaches it moves it
-   to the new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few seconds
-   therefore costs one small row write each time.
+   renewal or a longer TTL leaves the index row in place, and the `ExpireKeys` that reaches it moves
+   it to the new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few
+   seconds therefore costs one small row write each time.
 
 `_index_lo` and `next_check` only avoid stepping over the tombstones of deleted index rows, which
 takes 50 ms per 200,000 rows. Both are lower bounds: a rejected transaction may leave them too low,

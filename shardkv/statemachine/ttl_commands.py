@@ -1,28 +1,28 @@
 """The commands that advance a shard's clock, expire keys and renew TTLs.
 
 `ttl.py` defines the rows and explains why every key expires, but never early. Three
-commands drive expiry: `At` wraps a command that sets or renews TTLs and carries the current time,
-`Expire` deletes the keys that are due, and `RenewTtls` renews or changes TTLs.
+commands drive expiry: `WithShardTimes` wraps a command that sets or renews TTLs and carries the
+current time, `ExpireKeys` deletes the keys that are due, and `RenewTtls` renews or changes TTLs.
 
 The clock of a shard that is not served here is never updated, because it migrates with the other
-rows and must not change after the freeze (S4). An `At` that is applied after the freeze therefore
-leaves the clock alone, and the wrapped command is rejected by its own ownership check.
+rows and must not change after the freeze (S4). An `WithShardTimes` that is applied after the freeze
+therefore leaves the clock alone, and the wrapped command is rejected by its own ownership check.
 """
 
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from raft.host.sessions import Recorded, Verdict
+from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Reader, Rows
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.commands import (
-    At,
     Command,
     Commit,
-    Expire,
+    ExpireKeys,
     Finish,
     Prepare,
     RenewTtls,
+    WithShardTimes,
 )
 from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import execution
@@ -39,13 +39,13 @@ TTL_AT_FINISH_LEVEL: Final = 4
 The level selects the behavior because all replicas of a group must agree.
 """
 TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
-"""The commands that `At` may wrap."""
+"""The commands that `WithShardTimes` may wrap."""
 
 
 def apply_times(
-    machine: OwnedShards, at: At, rows: Rows, decode: Callable[[bytes], Command]
+    machine: OwnedShards, at: WithShardTimes, rows: Rows, decode: Callable[[bytes], Command]
 ) -> TimedCommand | Answer:
-    """Set the shard clocks to the times that the leader put into an `At` command.
+    """Set the shard clocks to the times that the leader put into an `WithShardTimes` command.
 
     Args:
         decode: The decoder for the wrapped command.
@@ -54,7 +54,7 @@ def apply_times(
         The wrapped command, which the caller must still apply, or a rejection.
     """
     if machine.level < FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     try:
         command = decode(at.command)
     except InvalidArgument:
@@ -66,7 +66,7 @@ def apply_times(
     else:
         return Answer(Code.BAD_COMMAND)
     if machine.level < level_needed:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     for shard, time in at.times:
         if shard < machine.nshards and machine.shards[shard].serves:
             _advance_clock(machine, machine.shards[shard], time, at.wall, rows)
@@ -81,10 +81,10 @@ def _advance_clock(machine: OwnedShards, held: HeldShard, time: int, wall: int, 
     return tracked
 
 
-def expire(machine: OwnedShards, held: HeldShard, command: Expire, rows: Rows) -> Answer:
+def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
     """Delete expired keys. The result's only fact is the number of keys deleted."""
     if machine.level < FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     tracked = _advance_clock(machine, held, command.time, command.wall, rows)
@@ -104,7 +104,7 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
     The result's facts are the positions of the keys that are absent or were overwritten.
     """
     if machine.level < FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     tracked, ttls = machine.track_changes(held, rows), held.ttls
@@ -115,9 +115,9 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
         return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
     digest = command.digest
     outcome = held.sessions.check(tracked, command.session, command.seq, command.floor, digest)
-    if isinstance(outcome, Recorded):
+    if isinstance(outcome, RecordedResult):
         return execution.replay_result(held, command, outcome, tracked)
-    if outcome is not Verdict.FRESH:
+    if outcome is not SequenceCheck.FRESH:
         return execution.session_rejection(machine, outcome)
     if _has_pending_write(held, command, rows):
         return LOCKED

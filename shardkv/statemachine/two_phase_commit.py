@@ -8,18 +8,18 @@ One of the shards, the *home shard* (coordinator), records the decision:
 2. The client sends `Commit` to the home shard, here that of `b`. It applies its own writes and
    stores a **commit record**. This log entry is the commit point.
 3. The client sends `Finish` to the shard of `a`, which applies the write and unlocks the key. It
-   then sends `Forget` to the home shard, which deletes the commit record.
+   then sends `ForgetOutcomes` to the home shard, which deletes the commit record.
 
-If the client crashes, the participant's leader sends `Settle` to the home shard to obtain the
-decision, and then sends `Finish` itself. The protocol has the following properties:
+If the client crashes, the participant's leader sends `ResolveOutcome` to the home shard to obtain
+the decision, and then sends `Finish` itself. The protocol has the following properties:
 
 1. *There is exactly one decision.* The decision is the first result that the client's session in
    the home shard records under the sequence number of the `Commit`. A session records one result
-   per sequence number, even across migrations. `Settle` uses the same sequence number: if no
-   `Commit` was applied, it records an abort, which a late `Commit` then receives as its result. If
-   the session has discarded the sequence number, no `Commit` can be applied under it any more. If
-   one was applied earlier, the commit record proves it, because that record outlives the session
-   and is kept until every part is finished (`Forget`).
+   per sequence number, even across migrations. `ResolveOutcome` uses the same sequence number: if
+   no `Commit` was applied, it records an abort, which a late `Commit` then receives as its result.
+   If the session has discarded the sequence number, no `Commit` can be applied under it any more.
+   If one was applied earlier, the commit record proves it, because that record outlives the session
+   and is kept until every part is finished (`ForgetOutcomes`).
 2. *The transaction is atomic.* The client sends `Commit` only after every `Prepare` has returned
    OK. A part is removed only by a `Finish` that carries the home shard's decision. All parts
    therefore exist at the commit point, and each is applied once. A duplicate `Finish` finds no part
@@ -31,13 +31,13 @@ decision, and then sends `Finish` itself. The protocol has the following propert
 4. *There are no deadlocks.* A command whose client holds no locks gets `LOCKED` on a conflict. That
    result is not recorded, and the client retries. A command whose client may hold locks (a
    `Prepare`, or a `Commit` with parts in other groups) never waits. It is rejected permanently with
-   `TAKEN`, and the client releases all of its locks.
+   `LOCK_CONFLICT`, and the client releases all of its locks.
 5. *Versions increase.* A part's versions are assigned at `Prepare`. Its keys are locked, so they
    get no other version in the meantime. The shard's highest versions are persisted together with
    the part.
 6. *A recovery does not let a late command reverse a decision.* A home shard that lost its newest
-   entries may have lost a `Settle`, and would then accept a late `Commit` whose parts were already
-   aborted. A recovery advances the session counter by 2^32, so sessions from before it are
+   entries may have lost a `ResolveOutcome`, and would then accept a late `Commit` whose parts were
+   already aborted. A recovery advances the session counter by 2^32, so sessions from before it are
    recognizable. A command that would make a decision in such a session is rejected, unless its
    result is already recorded.
 7. *A large transaction is atomic although no command holds all of it*
@@ -65,7 +65,7 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from raft.disk.overlay import Overlay
-from raft.host.sessions import Recorded, Verdict
+from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardkv.protocol import two_phase_codec
@@ -76,12 +76,12 @@ from shardkv.protocol.commands import (
     BatchWrite,
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Op,
-    Part,
+    Participant,
     Prepare,
     PreparedId,
-    Settle,
+    ResolveOutcome,
 )
 from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import oldest_format
@@ -96,7 +96,7 @@ from shardkv.statemachine.transaction_table import KEEP_TTL, PreparedPart, Prepa
 from shardkv.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
 from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
 
-_LOCK_CONFLICT: Final = Answer(Code.TAKEN)
+_LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns
 _PUT: Final = Op.PUT
 
@@ -107,9 +107,9 @@ _PUT: Final = Op.PUT
 def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
     """Apply a transaction atomically and at most once, and record the decision."""
     if machine.level < two_phase_codec.FORMAT and machine.level < commit_format(command):
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not command.parts and machine.level < LARGE_FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     tracked = machine.track_changes(home, rows)
@@ -117,15 +117,15 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     if participants and participants[-1] >= machine.nshards:
         return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
     outcome = home.sessions.check(tracked, command.session, command.seq, command.floor, identity)
-    if isinstance(outcome, Recorded):
+    if isinstance(outcome, RecordedResult):
         return execution.replay_result(home, command, outcome, tracked)
-    if outcome is not Verdict.FRESH:
+    if outcome is not SequenceCheck.FRESH:
         return execution.session_rejection(machine, outcome)
     if participants and _predates_recovery(home, command.session, tracked):
         return Answer(Code.SESSION_EXPIRED)
     for part in command.parts:
         if part.shard >= machine.nshards or not machine.shards[part.shard].serves:
-            return Answer(Code.ELSEWHERE, (part.shard,))
+            return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
     if has_lock_conflict(machine, command.parts):
         if not participants:
             return LOCKED
@@ -136,7 +136,7 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
         answer = transactions.transact(machine, command.parts, rows)
     else:
         answer = transactions.transact_idempotent(machine, home, command, rows)
-        if answer.code is Code.NAMES_FULL:
+        if answer.code is Code.TOO_MANY_IDEMPOTENCY_KEYS:
             return answer
     if participants and answer.code is _OK:
         home.txns.record_commit(tracked, identity, participants)
@@ -144,7 +144,7 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     return answer
 
 
-def has_lock_conflict(machine: OwnedShards, parts: Sequence[Part]) -> bool:
+def has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant]) -> bool:
     for shard, checks, writes in parts:
         txns = machine.shards[shard].txns
         if txns.parts and txns.has_conflict(checks, writes):
@@ -160,15 +160,15 @@ def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
     return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
 
-def settle(machine: OwnedShards, home: HeldShard, command: Settle, rows: Rows) -> Answer:
+def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows: Rows) -> Answer:
     """Return a transaction's outcome, and abort the transaction if it is still undecided.
 
     OK with 1 means committed. OK with 0 means aborted, and no later `Commit` can change that.
-    GONE means that the session no longer knows the sequence number: the transaction cannot
-    commit now, and if a part is still prepared, it never did.
+    TRANSACTION_NOT_FOUND means that the session no longer knows the sequence number: the
+    transaction cannot commit now, and if a part is still prepared, it never did.
     """
     if machine.level < two_phase_codec.FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     if command.id in home.txns.commit_records:
@@ -177,19 +177,19 @@ def settle(machine: OwnedShards, home: HeldShard, command: Settle, rows: Rows) -
     _, session, seq, floor = command
     identity = command.id
     outcome = home.sessions.check(rows, session, seq, floor, identity)
-    if isinstance(outcome, Recorded):
+    if isinstance(outcome, RecordedResult):
         return Answer(_OK, (int(decode_answer(outcome.result).code is _OK),))
-    if outcome is Verdict.OVER_WINDOW:  # unreachable for a prepared part; see `prepare`
+    if outcome is SequenceCheck.OVER_WINDOW:  # unreachable for a prepared part; see `prepare`
         return execution.session_rejection(machine, outcome)
-    if outcome is not Verdict.FRESH or _predates_recovery(home, session, rows):
-        return Answer(Code.GONE)
-    home.sessions.record(rows, session, seq, floor, identity, Answer(Code.SETTLED))
+    if outcome is not SequenceCheck.FRESH or _predates_recovery(home, session, rows):
+        return Answer(Code.TRANSACTION_NOT_FOUND)
+    home.sessions.record(rows, session, seq, floor, identity, Answer(Code.ABORTED))
     return Answer(_OK, (0,))
 
 
-def forget(machine: OwnedShards, home: HeldShard, command: Forget, rows: Rows) -> Answer:
+def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows: Rows) -> Answer:
     if machine.level < two_phase_codec.FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     rows = machine.track_changes(home, rows)
@@ -205,7 +205,7 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
     """Check and lock the keys and store the pending writes, or reject the part permanently."""
     needed = oldest_format(command) if command.is_piece else two_phase_codec.FORMAT
     if machine.level < needed:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     id_ = command.id
     if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
         return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
@@ -214,9 +214,9 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
     rows = machine.track_changes(held, rows)
     identity = PreparedId(command.id)
     outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
-    if isinstance(outcome, Recorded):
+    if isinstance(outcome, RecordedResult):
         return execution.replay_result(held, command, outcome, rows)
-    if outcome is not Verdict.FRESH:
+    if outcome is not SequenceCheck.FRESH:
         return execution.session_rejection(machine, outcome)
     if _predates_recovery(held, command.session, rows):
         return Answer(Code.SESSION_EXPIRED)
@@ -276,7 +276,7 @@ def _to_prepared_write(
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
     """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
     if machine.level < two_phase_codec.FORMAT:
-        return Answer(Code.TOO_EARLY, (machine.level,))
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     rows = machine.track_changes(held, rows)

@@ -27,13 +27,13 @@ from shardkv.protocol.verify import (
     MARK,
     PROGRESS,
     WAITING,
-    Begin,
-    Begun,
-    Condemn,
-    Condemned,
-    Mark,
-    Marked,
+    AppendMarker,
+    BeginDigest,
+    DigestStarted,
+    DiscardReplica,
+    MarkerPosition,
     ProgressQuery,
+    ReplicaDiscarded,
     VerifyProgress,
 )
 
@@ -83,7 +83,7 @@ class DivergentReplica(NamedTuple):
     shards: tuple[int, ...]  # the shards that differ
 
 
-class Verdict(NamedTuple):
+class DigestComparison(NamedTuple):
     """The result of comparing the digests."""
 
     divergent: tuple[DivergentReplica, ...]
@@ -104,7 +104,7 @@ class Comparison:
     failure: str = ""  # why nothing was compared; "" if the comparison ran
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> DigestComparison:
         return compare_digests(self.group.voters, self.digests)
 
     @property
@@ -113,7 +113,9 @@ class Comparison:
         return len({shard for digests in self.digests.values() for shard in digests})
 
 
-def compare_digests(voters: Collection[str], by_node: Mapping[str, Mapping[int, bytes]]) -> Verdict:
+def compare_digests(
+    voters: Collection[str], by_node: Mapping[str, Mapping[int, bytes]]
+) -> DigestComparison:
     """Determine which replicas differ from the majority.
 
     Args:
@@ -139,7 +141,7 @@ def compare_digests(voters: Collection[str], by_node: Mapping[str, Mapping[int, 
         else:
             undecided.append(shard)
     divergent = tuple(DivergentReplica(node, tuple(shards)) for node, shards in differs.items())
-    return Verdict(divergent, tuple(undecided), majority)
+    return DigestComparison(divergent, tuple(undecided), majority)
 
 
 class _RetryComparison(Exception):
@@ -171,7 +173,7 @@ class Verifier:
             deadline: The deadline on the event loop's clock.
             shards: The shards to compare, or all if empty.
         """
-        begin = Begin(group.gid, group.uuid, tuple(shards), bytes_per_second)
+        begin = BeginDigest(group.gid, group.uuid, tuple(shards), bytes_per_second)
         nodes = (*group.voters, *(node for node in group.learners if node not in group.voters))
         begun = await asyncio.gather(*(self._begin(node, begin) for node in nodes))
         tickets = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is int}
@@ -180,8 +182,8 @@ class Verifier:
             why = skipped.get(group.leader, "no longer a member")
             return Comparison(group=group, skipped=skipped, failure=f"leader {group.leader}: {why}")
         try:
-            mark = Mark(group.gid, group.uuid)
-            marked = await self._call(group.leader, MARK, mark, Marked)
+            mark = AppendMarker(group.gid, group.uuid)
+            marked = await self._call(group.leader, MARK, mark, MarkerPosition)
             by_node = await self._collect_digests(group, tickets, skipped, marked, deadline)
         except (RpcError, BadAdmin, _RetryComparison) as error:
             return Comparison(group=group, skipped=skipped, failure=str(error))
@@ -200,13 +202,15 @@ class Verifier:
             node for node, own in found.digests.items() if own.get(shard, b"") == majority[shard]
         )
         addresses = tuple(self._addresses.get(node, "") for node in others)
-        request = Condemn(found.tickets[divergent.node], shard, majority[shard], others, addresses)
-        await self._call(divergent.node, CONDEMN, request, Condemned)
+        request = DiscardReplica(
+            found.tickets[divergent.node], shard, majority[shard], others, addresses
+        )
+        await self._call(divergent.node, CONDEMN, request, ReplicaDiscarded)
 
-    async def _begin(self, node: str, begin: Begin) -> int | str:
+    async def _begin(self, node: str, begin: BeginDigest) -> int | str:
         """Start a comparison on a node and return its ticket, or the reason for the failure."""
         try:
-            return (await self._call(node, BEGIN, begin, Begun)).ticket
+            return (await self._call(node, BEGIN, begin, DigestStarted)).ticket
         except Refused as error:
             return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
         except (RpcError, BadAdmin):
@@ -217,7 +221,7 @@ class Verifier:
         group: Group,
         tickets: Mapping[str, int],
         skipped: dict[str, str],
-        marked: Marked,
+        marked: MarkerPosition,
         deadline: float,
     ) -> dict[str, dict[int, bytes]]:
         """Return each replica's digests at the marker, adding replicas that fail to `skipped`.

@@ -20,7 +20,7 @@ from labrpc.transport import Transport
 from shardkv.admin.operator import Operator
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, leader_of
-from shardkv.protocol.verify import MARK, Mark, Marked
+from shardkv.protocol.verify import MARK, AppendMarker, MarkerPosition
 
 log = logging.getLogger("shardkv.verify_service")
 
@@ -43,7 +43,9 @@ async def can_still_commit(
         return False
     to = addresses[leader[0]]
     try:
-        mark = await call_node(transport, to, MARK, Marked, Mark(gid, uuid), seconds=CALL_SECONDS)
+        mark = await call_node(
+            transport, to, MARK, MarkerPosition, AppendMarker(gid, uuid), seconds=CALL_SECONDS
+        )
     except (RpcError, BadAdmin) as error:
         log.debug("group %d: %s did not append the marker entry: %s", gid, leader[0], error)
         return False

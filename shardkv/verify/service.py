@@ -45,13 +45,13 @@ from shardkv.protocol.verify import (
     PROGRESS,
     READING,
     WAITING,
-    Begin,
-    Begun,
-    Condemn,
-    Condemned,
-    Mark,
-    Marked,
+    AppendMarker,
+    BeginDigest,
+    DigestStarted,
+    DiscardReplica,
+    MarkerPosition,
     ProgressQuery,
+    ReplicaDiscarded,
     ShardDigest,
     VerifyProgress,
 )
@@ -78,7 +78,7 @@ DIVERGED_REASON: Final = "its state differs from that of the other replicas"
 class _DigestJob:
     """One comparison on one replica: waiting for the marker, reading, or finished."""
 
-    def __init__(self, replica: Replica, request: Begin) -> None:
+    def __init__(self, replica: Replica, request: BeginDigest) -> None:
         self.replica = replica
         self.wanted = frozenset(request.shards)
         self.rate = max(1, request.bytes_per_second)
@@ -144,10 +144,10 @@ class VerifyService:
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers, and use the transport to query other nodes."""
         self._transport = transport
-        transport.serve(BEGIN, rpc_handler(Begin, self.begin))
-        transport.serve(MARK, rpc_handler(Mark, self.mark))
+        transport.serve(BEGIN, rpc_handler(BeginDigest, self.begin))
+        transport.serve(MARK, rpc_handler(AppendMarker, self.mark))
         transport.serve(PROGRESS, rpc_handler(ProgressQuery, self.progress))
-        transport.serve(CONDEMN, rpc_handler(Condemn, self.condemn))
+        transport.serve(CONDEMN, rpc_handler(DiscardReplica, self.condemn))
 
     async def close(self) -> None:
         """Cancel all jobs and release their snapshots."""
@@ -158,7 +158,7 @@ class VerifyService:
             dropping.cancel()
         await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
 
-    async def begin(self, request: Begin) -> Begun:
+    async def begin(self, request: BeginDigest) -> DigestStarted:
         """Start a job that waits for the group's next marker."""
         replica = self._replica(request.gid, request.uuid)
         if len(self._jobs) >= JOBS_MAX:
@@ -169,9 +169,9 @@ class VerifyService:
         ticket = self._rng.getrandbits(62)
         self._jobs[ticket] = _DigestJob(replica, request)
         self._reset_idle_timer(ticket)
-        return Begun(ticket, replica.id)
+        return DigestStarted(ticket, replica.id)
 
-    async def mark(self, request: Mark) -> Marked:
+    async def mark(self, request: AppendMarker) -> MarkerPosition:
         """Append a marker to the log of a group that this node leads."""
         replica = self._replica(request.gid, request.uuid)
         try:
@@ -180,7 +180,7 @@ class VerifyService:
             raise Refused("RESOURCE_EXHAUSTED", str(error)) from None
         if entry_id is None:
             raise Refused("ABORTED", "this node is not the group's leader; retry")
-        return Marked(entry_id.index, entry_id.term)
+        return MarkerPosition(entry_id.index, entry_id.term)
 
     async def progress(self, request: ProgressQuery) -> VerifyProgress:
         """Return the progress of a comparison."""
@@ -192,7 +192,7 @@ class VerifyService:
         shards = tuple(ShardDigest(*one) for one in finished)
         return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards)
 
-    async def condemn(self, request: Condemn) -> Condemned:
+    async def condemn(self, request: DiscardReplica) -> ReplicaDiscarded:
         """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
 
         The node trusts the caller that the other replicas agree, but checks against its own digest
@@ -219,7 +219,7 @@ class VerifyService:
             )
             self._dropping[gid] = work
             work.add_done_callback(lambda _: self._dropping.pop(gid, None))
-        return Condemned()
+        return ReplicaDiscarded()
 
     async def _drop(self, replica: Replica, addresses: Mapping[str, str]) -> None:
         """Delete the data of a permanently stopped replica once the group can commit without it.

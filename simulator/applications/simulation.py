@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from shardkv import Store, aio
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
@@ -193,7 +193,7 @@ class Simulation:
     async def _bootstrap(self, loop: VirtualLoop, plan: Plan | None) -> World:
         nodes, groups = (3, 2) if self._is_cluster else (1, 1)
         cluster = SimCluster(
-            Chance(self.seed), nodes=nodes, replicas=nodes, groups=groups, nshards=SHARDS
+            RngStreams(self.seed), nodes=nodes, replicas=nodes, groups=groups, nshards=SHARDS
         )
         clerk, admin = await cluster.bootstrap()
         await clerk.count()  # Wait until all shards are served.

@@ -25,7 +25,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="1..300", help="a seed, or a range such as 1..300")
     parser.add_argument("--jobs", type=int, default=1, help="the number of processes")
     parser.add_argument("--failures", type=int, default=1, help="stop after this many failures")
-    parser.add_argument("--story", action="store_true", help="print all events, without shrinking")
+    parser.add_argument("--trace", action="store_true", help="print all events, without shrinking")
     parser.add_argument("--probes", action="store_true", help="list how many seeds hit each probe")
     options = parser.parse_args()
     first, _, last = options.seeds.partition("..")
@@ -36,15 +36,15 @@ def main() -> int:
         for result in results:
             done += 1
             hits.update(result.probes & probes.REQUIRED)
-            if options.story:
-                print(result.report(lines=len(result.story)))
+            if options.trace:
+                print(result.report(lines=len(result.trace)))
             elif result.violation:
                 print(f"seed {result.scenario.seed} fails: {result.violation}", flush=True)
             failed += [result] * bool(result.violation)
             if len(failed) >= options.failures:
                 break
     seconds = time.monotonic() - began
-    if failed and not options.story:
+    if failed and not options.trace:
         print(f"\n{shrink(failed[0]).report()}\n")
     print(
         f"seeds {first}..{seeds[done - 1]}: {done - len(failed)} passed and {len(failed)} failed "

@@ -43,7 +43,7 @@ async def run_ctl(
     deadline = asyncio.get_running_loop().time() + seconds
 
     def progress(line: str) -> None:
-        """Discard the progress lines, which would crowd the story."""
+        """Discard the progress lines, which would crowd the trace."""
 
     relocation = partial(
         Relocation.create, client, transport, timeout=seconds, deadline=deadline, progress=progress

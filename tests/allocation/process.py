@@ -45,15 +45,15 @@ class Process:
         node.boot += 1
         transport = network.open(node.name)
         handlers: list[tuple[str, Any, Callable[[Any], tuple[object, ...]]]] = [
-            (admin.STATUS, admin.Nothing, lambda _: self.status()),
+            (admin.STATUS, admin.Empty, lambda _: self.status()),
             (admin.CREATE_GROUP, admin.CreateGroup, self._create_group),
             (admin.CREATE_REPLICA, admin.CreateReplica, self._create_replica),
             (admin.CHANGE_MEMBERS, admin.ChangeMembers, self._change_members),
-            (admin.TRANSFER, admin.Transfer, self._transfer),
-            (admin.STORAGE, admin.Nothing, self._storage),
+            (admin.TRANSFER, admin.TransferLeadership, self._transfer),
+            (admin.STORAGE, admin.Empty, self._storage),
             (placement.CHECK_PEERS, placement.PeerCheck, self._check_peers),
             (usage.HOT, usage.HotRequest, self._hot_shards),
-            (usage.SIZES, admin.Nothing, self._shard_sizes),
+            (usage.SIZES, admin.Empty, self._shard_sizes),
         ]
         for method, kind, handle in handlers:
             transport.serve(method, admin.rpc_handler(kind, _as_coroutine(handle)))
@@ -171,7 +171,7 @@ class Process:
             age_ms=int(min(1000 * age, admin.AGE_MS_MAX)),
         )
 
-    def _storage(self, _: admin.Nothing) -> admin.NodeStorage:
+    def _storage(self, _: admin.Empty) -> admin.NodeStorage:
         return admin.NodeStorage(0, 0, sum([one.stored for one in self._node.replicas.values()]), 0)
 
     def _led_shards(self) -> list[int]:
@@ -181,7 +181,7 @@ class Process:
         rates = [(s, int(self._cluster.loads[s] * usage.RATE_SCALE), 0) for s in self._led_shards()]
         return usage.HotReply(tuple([rate for rate in rates if rate[1]]), (), ())
 
-    def _shard_sizes(self, _: admin.Nothing) -> usage.SizesReply:
+    def _shard_sizes(self, _: admin.Empty) -> usage.SizesReply:
         sizes = self._cluster.sizes
         return usage.SizesReply(
             tuple([usage.ShardBytes(s, sizes[s], 0) for s in self._led_shards()])
@@ -210,18 +210,18 @@ class Process:
         self._checker.check_new_group(command.gid, node)
         return admin.GroupCreated(self._cluster.create_group(command.gid, node).uuid)
 
-    def _create_replica(self, command: admin.CreateReplica) -> admin.Done:
+    def _create_replica(self, command: admin.CreateReplica) -> admin.Ack:
         node, group = self._node, self._cluster.groups[command.uuid]
         self._check_placement([node.name], command.boot)
         if existing := node.replicas.get(command.gid):
             if (existing.group, existing.id) == (group, command.replica):
-                return admin.Done()
+                return admin.Ack()
             if existing.index or existing.stored:
                 raise Refused("ALREADY_EXISTS", f"this node already holds group {command.gid}")
         self._cluster.create_replica(group, node, command.replica)
-        return admin.Done()
+        return admin.Ack()
 
-    def _change_members(self, command: admin.ChangeMembers) -> admin.MembersChanging:
+    def _change_members(self, command: admin.ChangeMembers) -> admin.MemberChangeStarted:
         cluster, group = self._cluster, self._led_group(command.gid, command.uuid)
         if command.add:
             self._check_placement([name for name, _ in command.add], self._node.boot)
@@ -250,9 +250,9 @@ class Process:
             raise Refused("ABORTED", "the membership change was not committed in time")
         self._checker.check_membership_change(group, after)
         cluster.set_membership(group, after)
-        return admin.MembersChanging(tuple(range(before.next_id, after.next_id)))
+        return admin.MemberChangeStarted(tuple(range(before.next_id, after.next_id)))
 
-    def _transfer(self, command: admin.Transfer) -> admin.Done:
+    def _transfer(self, command: admin.TransferLeadership) -> admin.Ack:
         cluster, group = self._cluster, self._led_group(command.gid, command.uuid)
         if command.replica not in [member.id for member in group.membership.voters]:
             raise Refused("FAILED_PRECONDITION", "the target is not a voter")
@@ -260,7 +260,7 @@ class Process:
             if (replica.id, replica.index) == (command.replica, group.index):
                 cluster.set_leader(group, replica.node)
                 cluster.moved_at = cluster.now
-                return admin.Done()
+                return admin.Ack()
         raise Refused("ABORTED", "timed out transferring leadership to the target")
 
     def _led_group(self, gid: int, uuid: bytes) -> Group:

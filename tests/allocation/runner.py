@@ -32,23 +32,23 @@ RESCUE_SECONDS: Final = 6.0
 ROUNDS_MAX: Final = 20
 HARMLESS_ROUNDS_MAX: Final = 2
 """The operator follows this much advice, at most, if the only problem is an imbalance."""
-STORY_LINES_MAX: Final = 60
+TRACE_LINES_MAX: Final = 60
 _FULL_DISKS: Final = re.compile("short of disk space|not enough free disk space")
 
 
 class Result(NamedTuple):
     scenario: Scenario
     violation: Violation | None
-    story: list[str]
+    trace: list[str]
     probes: set[str]
 
-    def report(self, lines: int = STORY_LINES_MAX) -> str:
-        story, seed = self.story, self.scenario.seed
-        if len(story) > lines:
-            story = [*story[: lines // 3], "   ...", *story[-2 * lines // 3 :]]
+    def report(self, lines: int = TRACE_LINES_MAX) -> str:
+        trace, seed = self.trace, self.scenario.seed
+        if len(trace) > lines:
+            trace = [*trace[: lines // 3], "   ...", *trace[-2 * lines // 3 :]]
         outcome = f"fails: {self.violation}" if self.violation else "passes"
-        replay = f"replay: python -m tests.allocation --seeds {seed} --story"
-        return "\n".join([*story, f"seed {seed} {outcome}", replay])
+        replay = f"replay: python -m tests.allocation --seeds {seed} --trace"
+        return "\n".join([*trace, f"seed {seed} {outcome}", replay])
 
 
 class _Attempt(NamedTuple):
@@ -65,22 +65,22 @@ class _Failed(Exception):
 
 
 def simulate(scenario: Scenario) -> Result:
-    story: list[str] = []
+    trace: list[str] = []
     probes: set[str] = set()
 
     async def main() -> None:
-        world = World(scenario, story, probes)
+        world = World(scenario, trace, probes)
         with _healer_log(world.say):
             await _Runner(world).run()
 
     try:
         run_with_watchdog(main(), virtual_seconds=20_000)
     except _Failed as failed:
-        return Result(scenario, failed.args[0], story, probes)
+        return Result(scenario, failed.args[0], trace, probes)
     except Exception:  # A crash or a hang is a finding too.
         violation = Violation(checks.CRASH, traceback.format_exc(limit=-8))
-        return Result(scenario, violation, story, probes)
-    return Result(scenario, None, story, probes)
+        return Result(scenario, violation, trace, probes)
+    return Result(scenario, None, trace, probes)
 
 
 def shrink(failed: Result) -> Result:
@@ -306,7 +306,7 @@ def _nodes_named_in(line: str) -> list[str]:
 
 @contextmanager
 def _healer_log(say: Callable[[str], None]) -> Iterator[None]:
-    """Add the healer's steps to the story."""
+    """Add the healer's steps to the trace."""
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

@@ -55,8 +55,8 @@ def test_a_generated_cluster_recovers_without_harm(seed: int) -> None:
     assert result.violation is None, result.report()
 
 
-def test_a_seed_always_tells_the_same_story() -> None:
-    assert simulate(generate(5)).story == simulate(generate(5)).story
+def test_a_seed_always_gives_the_same_trace() -> None:
+    assert simulate(generate(5)).trace == simulate(generate(5)).trace
 
 
 @pytest.mark.parametrize(

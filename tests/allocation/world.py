@@ -44,14 +44,14 @@ class World:
     """A running cluster.
 
     Attributes:
-        story: What has happened, one line each.
+        trace: What has happened, one line each.
         probes: The situations that the run has reached.
         tasks: The temporary faults and the commands that are in progress.
         is_uniform: Whether the shards have equal size and load, and no operator has placed any.
     """
 
-    def __init__(self, scenario: Scenario, story: list[str], probes: set[str]) -> None:
-        self.scenario, self.story, self.probes = scenario, story, probes
+    def __init__(self, scenario: Scenario, trace: list[str], probes: set[str]) -> None:
+        self.scenario, self.trace, self.probes = scenario, trace, probes
         self.rng = Random(scenario.seed)
         sizes = _spread(scenario, scenario.data_bytes, scenario.skew)
         self.cluster = Cluster(
@@ -69,9 +69,9 @@ class World:
         self._bootstrap()
 
     def say(self, line: str) -> None:
-        """Add a line to the story, unless it only repeats the previous attempt at a step."""
-        if not any(told.endswith(f"  {line}") for told in self.story[-2:]):
-            self.story.append(f"{asyncio.get_running_loop().time():6.1f}  {line}")
+        """Add a line to the trace, unless it only repeats the previous attempt at a step."""
+        if not any(told.endswith(f"  {line}") for told in self.trace[-2:]):
+            self.trace.append(f"{asyncio.get_running_loop().time():6.1f}  {line}")
 
     # The initial cluster
 

@@ -14,7 +14,7 @@ import pytest
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run as run_virtually
 from labrpc.sim.network import SimNetwork
 from labrpc.transport import Address, Transport
@@ -40,7 +40,7 @@ class Bench(Protocol):
 
 class SimBench:
     def __init__(self, _: AsyncExitStack) -> None:
-        self._network = SimNetwork(Chance(1))
+        self._network = SimNetwork(RngStreams(1))
         self._started = 0
 
     async def start(self, setup: Setup = lambda _: None) -> tuple[Address, Transport]:

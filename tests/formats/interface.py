@@ -25,6 +25,7 @@ from shardkv.cli.main import shardkv as program
 from shardkv.http.openapi import build_document
 from shardkv.http.routes import ROUTES
 from shardkv.public_api import MEMBERS, exports
+from shardkv.util.error_codes import error_code
 from tests.formats.python_api import is_ours, members
 from tests.support.http import World, with_world
 
@@ -68,7 +69,7 @@ def public_api() -> Iterator[str]:
                 relation = "is the same class as" if kind is value else "extends"
                 yield f"python {name} {relation} {other}"
         if issubclass(value, BaseException):
-            yield f"python {name} is reported as {value.__name__}"
+            yield f"python {name} is reported as {error_code(value)}"
         elif name not in MEMBERS or value is shardkv.TlsFiles:
             yield from _of_call(name, value)
         for own, member in members(name, value).items():
@@ -88,6 +89,7 @@ def _of_value(name: str, value: Any) -> Iterator[str]:
         for base in value.__mro__[1:-1]:
             if base.__module__ == "builtins" or base.__name__ in shardkv.__all__:
                 yield f"python {name} is a {base.__name__}"
+                yield f"python {name} is a {error_code(base)}"  # its older name
         if issubclass(value, BaseException):
             for policy in ("retriable", "exit_status"):
                 if hasattr(value, policy):
@@ -224,14 +226,14 @@ def loggers() -> Iterator[str]:
 def metrics() -> Iterator[str]:
     """Yield the Prometheus metrics with their labels."""
 
-    async def story(world: World) -> str:
+    async def scenario(world: World) -> str:
         await world.http.put("/kv/k", "v")
         await world.http.get("/kv/k")
         body = (await world.http.get("/metrics")).body
         return body.decode() if isinstance(body, bytes) else str(body)
 
     with tempfile.TemporaryDirectory() as directory:
-        text = with_world(Path(directory), story)
+        text = with_world(Path(directory), scenario)
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE):
         yield f"metric {name}, a {kind}"
     for name, labels in re.findall(r"^([a-z_]+)\{([^}]*)\}", text, re.MULTILINE):

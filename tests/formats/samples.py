@@ -122,13 +122,13 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
 }  # fmt: skip
 """Each type with all of its operations, and the shortest sequence with the same result."""
 
-BASE, STAMP = store.Base(Version(7)), store.Stamp(0xABCDEF, 2)
+BASE, STAMP = store.BaseVersion(Version(7)), store.WriteStamp(0xABCDEF, 2)
 KEPT_WRITES = {
     "a put": KeyHints(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
     "a delete that was sent, and a put behind it": KeyHints(
         head=Hint(None, BASE, is_plain=True),
         dedup_id=DedupId(SessionId(3), 5),
-        later=Hint(b"milk", store.Base(Version(0), 9), STAMP),
+        later=Hint(b"milk", store.BaseVersion(Version(0), 9), STAMP),
     ),
     "a sibling": KeyHints(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
 }
@@ -162,16 +162,16 @@ HINTED: tuple[store.Command, ...] = (
     store.HintedWrite(ShardId(3), SessionId(8), 5, 4, b"cart/7", b"tea", BASE, STAMP),
     store.HintedWrite(ShardId(3), SessionId(8), 6, 4, b"cart/7", None, None, store.NO_STAMP),
     store.TrackKeys(ShardId(3), (b"cart/", b"")),
-    store.Raise(5),
+    store.RaiseFeatureLevel(5),
 )
 RANGES: tuple[store.Command, ...] = (
     store.DeleteRange(ShardId(3), SessionId(8), 5, 4, b"cart/", b"cart/7", b"cart/9", 256),
     store.DeleteRange(ShardId(3), SessionId(8), 6, 4, b"", b"", None, 16),
-    store.Raise(6),
+    store.RaiseFeatureLevel(6),
 )
 DEFERRING: tuple[store.Command, ...] = (
     store.DeleteRange(ShardId(3), SessionId(8), 5, 4, b"", b"zone/9", None, 256, defers=True),
-    store.Raise(7),
+    store.RaiseFeatureLevel(7),
 )
 LARGE_ID = store.TransactionId(ShardId(3), SessionId(8), 5)
 LARGE: tuple[store.Command, ...] = (
@@ -269,19 +269,19 @@ STORE: tuple[store.Command, ...] = (
     ),
     store.Install(ShardId(3), ConfigNumber(3), 12, 5),
     store.Freeze(ShardId(3), ConfigNumber(3), 12),
-    store.Restart(ShardId(3), ConfigNumber(3), 12),
+    store.RestartTransfer(ShardId(3), ConfigNumber(3), 12),
     store.Drop(ShardId(3), ConfigNumber(3)),
-    store.Abandoned(codec.encode_config(CONFIG), True),
-    store.PassTime(ShardId(3), 600_000),
-    store.Renew(ShardId(3), ConfigNumber(3), ConfigNumber(4), arriving=True),
-    store.Raise(),
+    store.AbandonTransfer(codec.encode_config(CONFIG), True),
+    store.AdvanceShardAge(ShardId(3), 600_000),
+    store.RecoverMigration(ShardId(3), ConfigNumber(3), ConfigNumber(4), arriving=True),
+    store.RaiseFeatureLevel(),
     store.Commit(
         ShardId(3),
         7,
         2,
         1,
         (
-            store.Part(
+            store.Participant(
                 ShardId(3),
                 (
                     store.Check(store.CheckKind.VERSION, b"key", 4),
@@ -291,10 +291,12 @@ STORE: tuple[store.Command, ...] = (
                 ),
                 (store.BatchWrite(store.Op.PUT, b"key", b"value", 4),),
             ),
-            store.Part(ShardId(1), (), (store.Addition(b"stock", -1), store.Addition(b"n", 2, 0))),
+            store.Participant(
+                ShardId(1), (), (store.Addition(b"stock", -1), store.Addition(b"n", 2, 0))
+            ),
         ),
     ),
-    store.Raise(3),
+    store.RaiseFeatureLevel(3),
     store.Prepare(
         ShardId(1),
         7,
@@ -310,7 +312,7 @@ STORE: tuple[store.Command, ...] = (
         8,
         5,
         4,
-        (store.Part(ShardId(3), (), (store.BatchWrite(store.Op.DELETE, b"key"),)),),
+        (store.Participant(ShardId(3), (), (store.BatchWrite(store.Op.DELETE, b"key"),)),),
         (ShardId(1), ShardId(4)),
     ),
     store.Commit(
@@ -318,29 +320,29 @@ STORE: tuple[store.Command, ...] = (
         8,
         6,
         4,
-        (store.Part(ShardId(3), (), (store.Addition(b"stock", 1),)),),
+        (store.Participant(ShardId(3), (), (store.Addition(b"stock", 1),)),),
         once=IdempotencyKey(bytes(TOKEN_BYTES)),
     ),
     store.Finish(ShardId(1), TRANSACTION, True),
-    store.Settle(*TRANSACTION, 4),
-    store.Forget(ShardId(3), (TRANSACTION,)),
+    store.ResolveOutcome(*TRANSACTION, 4),
+    store.ForgetOutcomes(ShardId(3), (TRANSACTION,)),
     store.Chunk(ShardId(3), ConfigNumber(3), 12, b"a", b"q", ((b"p", b"part"),), 3),
-    store.At(((ShardId(3), 7_000), (ShardId(1), 0)), 0, b"command"),
-    store.Expire(ShardId(3), 37_000, 1_700_000_000_000, 256, (b"key",)),
+    store.WithShardTimes(((ShardId(3), 7_000), (ShardId(1), 0)), 0, b"command"),
+    store.ExpireKeys(ShardId(3), 37_000, 1_700_000_000_000, 256, (b"key",)),
     store.RenewTtls(ShardId(3), ((b"key", 4),)),
     store.RenewTtls(
         ShardId(3), ((b"key", 4), (b"k", 5), (b"l", 6)), (30_000, 0, None), SessionId(7), 2, 1
     ),
 )  # type: ignore[arg-type]
 FINE: tuple[store.Command, ...] = (
-    store.Raise(4),
+    store.RaiseFeatureLevel(4),
     store.Commit(
         ShardId(3),
         SessionId(8),
         7,
         4,
         (
-            store.Part(
+            store.Participant(
                 ShardId(3),
                 (),
                 (
@@ -379,10 +381,23 @@ CONTROLLER: tuple[controller.Command, ...] = (
         1, 2, 1, controller.Abandon(G1, UUID, ((ShardId(3), GroupId(2)),), (ShardId(1),))
     ),
     controller.Request(1, 2, 1, controller.ForgetNode(NodeId("n1"))),
-    controller.Request(1, 2, 1, controller.Adopt(VIEW), ConfigNumber(2)),
+    controller.Request(1, 2, 1, controller.RestoreConfig(VIEW), ConfigNumber(2)),
     controller.Request(1, 2, 1, controller.SetAccess(4, b"table")),
 )
 OWNED = store.OpenSessionFor(ShardId(3), "web")
+
+
+GOLDEN_NAMES = {
+    "RenewTtls": "Prolong", "ResolveOutcome": "Settle", "ForgetOutcomes": "Forget",
+    "WithShardTimes": "At", "ExpireKeys": "Expire", "RaiseFeatureLevel": "Raise",
+    "AdvanceShardAge": "PassTime", "RestartTransfer": "Restart", "AbandonTransfer": "Abandoned",
+    "RecoverMigration": "Renew", "RestoreConfig": "Adopt",
+}  # fmt: skip
+"""The golden files are never edited, so they keep the names that the classes had at the time."""
+
+
+def golden_name(command: object) -> str:
+    return GOLDEN_NAMES.get(type(command).__name__, type(command).__name__)
 
 
 def samples() -> dict[str, Sample]:
@@ -420,7 +435,7 @@ def samples() -> dict[str, Sample]:
         7,
         4,
         (
-            store.Part(
+            store.Participant(
                 ShardId(3),
                 (),
                 (
@@ -441,7 +456,7 @@ def samples() -> dict[str, Sample]:
         lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
         (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
-    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.RowWithTtl(b"value", Version(7), 900),))
+    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", Version(7), 900),))
     found["wire: reply with a value and its life"] = (
         kv.encode_reply(living),
         kv.decode_reply,
@@ -460,9 +475,7 @@ def samples() -> dict[str, Sample]:
     )
     logged = (*STORE, *FINE, OWNED, *HINTED, *RANGES, *LARGE, *DEFERRING)
     for number, command in enumerate(logged, 1):
-        # The golden file is never edited, so it keeps the name that the class had when it was made.
-        kind = "Prolong" if isinstance(command, store.RenewTtls) else type(command).__name__
-        name = f"log: store's command {number} {kind}"
+        name = f"log: store's command {number} {golden_name(command)}"
         found[name] = (encode(command), decode, command)
     step = StepResult(256, b"cart/\0\0\0seven")
     found["disk: result of a range delete step"] = (
@@ -476,7 +489,7 @@ def samples() -> dict[str, Sample]:
         (step, True),
     )
     for number, order in enumerate(CONTROLLER, 1):
-        name = f"log: controller's command {number} {type(order).__name__}"
+        name = f"log: controller's command {number} {golden_name(order)}"
         found[name] = (controller.encode_command(order), controller.decode_command, order)
     return found | _node_states() | _growth_records() | _on_disk()
 
@@ -487,7 +500,7 @@ def _node_states() -> dict[str, Sample]:
     def read(raw: bytes) -> tuple[NodeState, bool]:
         command = controller.decode_command(raw)
         assert isinstance(command, controller.Request)
-        assert isinstance(command.change, controller.Adopt)
+        assert isinstance(command.change, controller.RestoreConfig)
         directory = command.change.view.directory
         return state_of(directory, "n1"), is_migrated(directory)
 
@@ -506,12 +519,12 @@ def _growth_records() -> dict[str, Sample]:
     def read(raw: bytes) -> tuple[bool, bool]:
         command = controller.decode_command(raw)
         assert isinstance(command, controller.Request)
-        assert isinstance(command.change, controller.Adopt)
+        assert isinstance(command.change, controller.RestoreConfig)
         directory = command.change.view.directory
         return is_filling(directory, 9), is_discarded(directory, 9)
 
-    def marked(*, filling: bool) -> controller.Adopt:
-        return controller.Adopt(
+    def marked(*, filling: bool) -> controller.RestoreConfig:
+        return controller.RestoreConfig(
             View(VIEW.config, with_filling(VIEW.directory, [9], filling=filling))
         )
 

@@ -9,8 +9,11 @@ import pytest
 
 import shardkv
 from shardkv import aio
+from shardkv.cli.failures import report_for
 from shardkv.public_api import MEMBERS, exports
+from shardkv.util.error_codes import RELEASED_CODES
 from tests.formats.python_api import annotated_types, functions, is_ours, members
+from tests.support.processes import ROOT
 
 EXPORTS = exports()
 
@@ -74,3 +77,25 @@ def test_type_checkers_see_the_asyncio_classes_that_programs_get() -> None:
         name: getattr(aio, name) for name in dir(aio)
     }
     assert not hasattr(aio, "Held")
+
+
+def test_classes_print_under_their_documented_names() -> None:
+    """`aio.Store` is the exception: the code and the labs call the client a clerk."""
+    older = shardkv.__all__[shardkv.__all__.index("Living") :]
+    renamed = {
+        name: value.__name__
+        for name, value in EXPORTS.items()
+        if inspect.isclass(value) and (own := name.rpartition(".")[2]) not in older
+        if value.__name__ != own
+    }
+
+    assert renamed == {"shardkv.aio.Store": "Clerk"}
+
+
+@pytest.mark.parametrize(("name", "code"), RELEASED_CODES.items())
+def test_a_renamed_error_keeps_its_code(name: str, code: str) -> None:
+    """A stale entry would mean that a second rename has changed the code."""
+    sources = [path for package in ("shardkv", "labrpc") for path in (ROOT / package).rglob("*.py")]
+
+    assert any(f"\nclass {name}(" in path.read_text() for path in sources)
+    assert report_for(type(name, (shardkv.ShardKVError,), {})("message")).code == code

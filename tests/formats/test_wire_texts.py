@@ -32,7 +32,7 @@ from shardkv.redis import gateway
 from shardkv.statemachine.phases import Phase
 from tests.shardkv.healing.test_planner import at_work, busy, cluster, group, node
 from tests.support.processes import Cluster, wait_for
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.redis_keys import Keys
 
 # Replica status
@@ -69,14 +69,15 @@ def test_an_expired_token_is_recognized_by_its_text() -> None:
 
 def test_a_node_sends_the_authentication_texts() -> None:
     assert str(rules.denial_error(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
-    assert rules.to_rpc_refusal(errors.WrongLogin(), 2).message == WRONG_LOGIN
+    assert rules.to_rpc_refusal(errors.InvalidCredentials(), 2).message == WRONG_LOGIN
 
 
 def test_a_client_chooses_its_exception_by_the_authentication_texts() -> None:
-    assert type(rules.parse_denial(NOT_LOGGED_IN)) is errors.NotLoggedIn
-    assert type(rules.parse_denial(WRONG_LOGIN)) is errors.WrongLogin
+    assert type(rules.parse_denial(NOT_LOGGED_IN)) is errors.Unauthenticated
+    assert type(rules.parse_denial(WRONG_LOGIN)) is errors.InvalidCredentials
     assert (
-        type(rules.from_rpc_refusal(Refused("UNAUTHENTICATED", WRONG_LOGIN))) is errors.WrongLogin
+        type(rules.from_rpc_refusal(Refused("UNAUTHENTICATED", WRONG_LOGIN)))
+        is errors.InvalidCredentials
     )
 
 
@@ -227,7 +228,7 @@ def test_the_texts_that_identify_events() -> None:
 
 
 def test_the_problem_types_that_the_web_ui_compares() -> None:
-    assert problem_of(errors.NotLoggedIn()).name == "login-required"
+    assert problem_of(errors.Unauthenticated()).name == "login-required"
     assert problem_of(IsAFile(b"key")).name == "is-a-file"
 
 
@@ -237,9 +238,9 @@ def test_the_problem_types_that_the_web_ui_compares() -> None:
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (errors.NotLoggedIn(), "NOAUTH"),
-        (errors.WrongLogin(), "WRONGPASS"),
-        (errors.NotAllowed("why"), "NOPERM"),
+        (errors.Unauthenticated(), "NOAUTH"),
+        (errors.InvalidCredentials(), "WRONGPASS"),
+        (errors.PermissionDenied("why"), "NOPERM"),
         (errors.DiskFull("n1", 1), "OOM"),
         (errors.Unavailable("why"), "TRYAGAIN"),
         (errors.OutcomeUnknown("why"), "OUTCOMEUNKNOWN"),
@@ -279,7 +280,7 @@ def test_the_redis_errors_that_clients_match(monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.setattr(gateway, "CONNECTIONS_MAX", 1)
         return found, await world.client().next()
 
-    found, full = played(replies, gateways=1)
+    found, full = run_with_gateways(replies, gateways=1)
 
     prefixes = [prefix for _, prefix in REDIS_PREFIXES]
     assert [reply[: len(prefix)] for reply, prefix in zip(found, prefixes, strict=True)] == prefixes

@@ -10,7 +10,7 @@ from labrpc.errors import Refused, Unknown
 from labrpc.grpc import blocking_pool, dialer, options
 from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
-from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.direct import DirectConnectFailed
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, CLIENT, PortLimits
 from tests.labrpc.test_grpc_services import Shelf
@@ -137,7 +137,7 @@ def test_it_goes_through_a_proxy_and_a_cut_leaves_the_outcome_unknown() -> None:
 
 def test_a_blocked_direct_port_is_tried_again_later(monkeypatch: pytest.MonkeyPatch) -> None:
     async def blocked(*_: object) -> None:
-        raise NoDirectWay("timed out")
+        raise DirectConnectFailed("timed out")
 
     async def scenario() -> None:
         async with node(direct=True) as peer, client() as me:

@@ -13,8 +13,8 @@ import pytest
 
 from labrpc.errors import AddressInUse
 from labrpc.grpc import addresses, direct_port
-from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
-from labrpc.grpc.direct_port import DirectPort, Offer
+from labrpc.grpc.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
+from labrpc.grpc.direct_port import DirectOffer, DirectPort
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
@@ -54,7 +54,7 @@ def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
             assert await reader.read() == b""
 
             writer.close()
-            with pytest.raises(NoDirectWay, match="did not accept the key"):
+            with pytest.raises(DirectConnectFailed, match="did not accept the key"):
                 await connect(HOST, offer.number, bytes(KEY_BYTES), None, PATIENCE)
             assert not offer.accepted.done()
 
@@ -98,7 +98,7 @@ def test_connection_key_is_single_use() -> None:
         async with offered() as (_, offer):
             first = await connect(HOST, offer.number, offer.key, None, PATIENCE)
 
-            with pytest.raises(NoDirectWay):
+            with pytest.raises(DirectConnectFailed):
                 await connect(HOST, offer.number, offer.key, None, PATIENCE)
 
             assert not first.lost
@@ -209,13 +209,13 @@ async def fixed(
         await port.close()
 
 
-async def offer_of(port: DirectPort, dialed: int) -> Offer:
+async def offer_of(port: DirectPort, dialed: int) -> DirectOffer:
     offer = await port.offer(f"{HOST}:{dialed}")
     assert offer is not None
     return offer
 
 
-async def accept(offer: Offer, tls: ssl.SSLContext | None = None) -> DirectConnection:
+async def accept(offer: DirectOffer, tls: ssl.SSLContext | None = None) -> DirectConnection:
     connection = await connect(HOST, offer.number, offer.key, tls, PATIENCE)
     await offer.connection()
     return connection
@@ -490,7 +490,7 @@ def test_key_is_worthless_once_its_port_has_closed(go: Run, base: int) -> None:
             for owner in (neighbor, port):
                 pending = await offer_of(owner, base)
                 assert pending.number == late.number
-                with pytest.raises(NoDirectWay, match="did not accept the key"):
+                with pytest.raises(DirectConnectFailed, match="did not accept the key"):
                     (await accept(late)).abort()
                 assert not late.accepted.done() and not pending.accepted.done()
                 pending.close()

@@ -12,7 +12,7 @@ import pytest
 from labrpc.errors import Unknown, Unreachable
 from labrpc.grpc import diagnosis, dialer, direct
 from labrpc.grpc.dialer import StreamOpener
-from labrpc.grpc.direct import KEY_BYTES, DirectConnection, NoDirectWay, connect
+from labrpc.grpc.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.direct_port import DirectPort
 from labrpc.limits import MESSAGE_BYTES_MAX
 from tests.support.direct import HOST, pair
@@ -191,7 +191,7 @@ def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
         listener = await asyncio.start_server(silent, HOST, 0)
         number = listener.sockets[0].getsockname()[1]
 
-        with pytest.raises(NoDirectWay, match="TimeoutError"):
+        with pytest.raises(DirectConnectFailed, match="TimeoutError"):
             await connect(HOST, number, bytes(KEY_BYTES), None, (SOON, 0.05))
 
         async with asyncio.timeout(SOON):
@@ -221,7 +221,7 @@ def test_blocked_direct_port_falls_back_to_grpc(
 
     async def refused(host: str, port: int, *_: Any, **__: Any) -> DirectConnection:
         closed.append(port)
-        raise NoDirectWay("Connection refused")
+        raise DirectConnectFailed("Connection refused")
 
     monkeypatch.setattr(dialer, "connect", refused)
 
@@ -259,7 +259,7 @@ def test_failed_direct_connection_is_retried_later(
         nonlocal missed
         if missed < 2:
             missed += 1
-            raise NoDirectWay("a packet was lost")
+            raise DirectConnectFailed("a packet was lost")
         return await connect(*args)
 
     monkeypatch.setattr(dialer, "connect", lossy)

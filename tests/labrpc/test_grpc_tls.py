@@ -16,7 +16,7 @@ import uvloop
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import diagnosis, dialer, tls_port
 from labrpc.grpc.diagnosis import PEER_USES_PLAINTEXT, PEER_USES_TLS, diagnose
-from labrpc.grpc.direct import DirectConnection, NoDirectWay, connect
+from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.discovery import fetch_cluster_info
 from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -95,7 +95,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
 
         async with offered(pki.foreign.server_context(ask=False)) as (_, offer):
             context = pki.client.context()
-            with pytest.raises(NoDirectWay, match="certificate verify failed"):
+            with pytest.raises(DirectConnectFailed, match="certificate verify failed"):
                 await connect("127.0.0.1", offer.number, offer.key, context, (SOON, SOON))
 
     run(scenario(), loop_factory)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from labrpc.grpc import http2_frames as frames
-from labrpc.grpc.http2_frames import HEAD, SETTING, Broken, encode_frame, window_update
+from labrpc.grpc.http2_frames import HEAD, SETTING, Http2ProtocolError, encode_frame, window_update
 from labrpc.grpc.http2_tunnel import Http2Tunnel
 
 
@@ -112,5 +112,5 @@ def test_a_reply_that_precedes_the_end_is_delivered(frame: bytes, has_ended: boo
     ],
 )
 def test_malformed_input_is_rejected(data: bytes) -> None:
-    with pytest.raises(Broken):
+    with pytest.raises(Http2ProtocolError):
         opened().unwrap(data)

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from labrpc.errors import RpcError
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY, SimNetwork
@@ -42,7 +42,7 @@ def trace(seed: int) -> str:
                 lines.append(f"{loop.time()!r} {name}->{peer} {answer!r}")
 
     async def main() -> None:
-        chance = Chance(seed)
+        chance = RngStreams(seed)
         faults = HEALTHY.with_(loss=0.05, duplication=0.05, reordering=0.05, long_delay=0.01)
         network = SimNetwork(chance, faults)
         names = ["n1", "n2", "n3", "n4"]

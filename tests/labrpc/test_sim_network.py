@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from labrpc.errors import AddressInUse, RpcError, Unknown, Unreachable
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import GARBAGE_BYTES_MAX, HEALTHY, Faults, SimNetwork, SimTransport
 from labrpc.transport import Address
@@ -40,7 +40,7 @@ async def ask(transport: SimTransport, to: Address = B) -> type[RpcError] | byte
 
 def test_a_hop_takes_half_a_millisecond_to_one_and_a_half() -> None:
     async def main() -> list[float]:
-        a, _, _ = pair(SimNetwork(Chance(1)))
+        a, _, _ = pair(SimNetwork(RngStreams(1)))
         loop = asyncio.get_running_loop()
         took: list[float] = []
         for _ in range(200):
@@ -64,7 +64,7 @@ def test_a_link_without_delay_is_refused() -> None:
 
 def test_two_processes_cannot_share_an_address() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         network.transport(A)
         with pytest.raises(AddressInUse):
             network.transport(A)
@@ -74,7 +74,7 @@ def test_two_processes_cannot_share_an_address() -> None:
 
 def test_a_one_way_cut_loses_answers_but_not_requests() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, _, got = pair(network)
         network.cut(B, A)
 
@@ -93,7 +93,7 @@ def test_a_cut_request_is_unreachable_or_unknown_and_never_answered() -> None:
     """The outcome depends on whether the caller had a connection. Both cases must occur."""
 
     async def main() -> set[object]:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, _, _ = pair(network)
         network.cut(A, B)
         return {await ask(a) for _ in range(20)}
@@ -103,7 +103,7 @@ def test_a_cut_request_is_unreachable_or_unknown_and_never_answered() -> None:
 
 def test_a_partition_cuts_between_its_sides_only() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         processes = {name: network.transport(name) for name in (A, B, C)}
         for process in processes.values():
             process.serve("echo", echo)
@@ -130,7 +130,7 @@ def frames_through(faults: Faults, count: int = 1000) -> list[int]:
     """Send `count` numbered frames a millisecond apart, and return those that arrive."""
 
     async def main() -> list[int]:
-        network = SimNetwork(Chance(7), faults)
+        network = SimNetwork(RngStreams(7), faults)
         a, _, got = pair(network)
         channel = a.channel(B)
         for number in range(count):
@@ -171,7 +171,7 @@ def test_long_delays_preserve_frame_order() -> None:
 
 def test_bandwidth_limit_delays_delivery() -> None:
     async def main() -> float:
-        network = SimNetwork(Chance(1), HEALTHY.with_(bytes_per_second=1000))
+        network = SimNetwork(RngStreams(1), HEALTHY.with_(bytes_per_second=1000))
         a, _, got = pair(network)
         a.channel(B).send(bytes(5000))
         while not got:  # noqa: ASYNC110
@@ -183,7 +183,7 @@ def test_bandwidth_limit_delays_delivery() -> None:
 
 def test_per_link_faults_override_global_faults_until_healed() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, b, got = pair(network)
         a.serve("echo", echo)
         network.set_faults(HEALTHY.with_(loss=1.0), A, B)
@@ -205,7 +205,7 @@ def test_per_link_faults_override_global_faults_until_healed() -> None:
 
 def test_a_crash_breaks_calls_and_cancels_handlers() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, b, _ = pair(network)
         cancelled: list[bool] = []
 
@@ -233,7 +233,7 @@ def test_a_crash_breaks_calls_and_cancels_handlers() -> None:
 
 def test_crash_drops_only_frames_in_flight_to_the_crashed_node() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, b, got = pair(network)
         from_b: list[bytes] = []
         a.listen(from_b.append)
@@ -256,7 +256,7 @@ def test_crash_drops_only_frames_in_flight_to_the_crashed_node() -> None:
 
 def test_a_channel_dials_again_after_a_pause() -> None:
     async def main() -> list[bytes]:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a = network.transport(A)
         got: list[bytes] = []
         assert a.channel(B).send(b"1")
@@ -273,7 +273,7 @@ def test_a_channel_dials_again_after_a_pause() -> None:
 
 def test_counters_track_calls_frames_and_bytes() -> None:
     async def main() -> None:
-        network = SimNetwork(Chance(1))
+        network = SimNetwork(RngStreams(1))
         a, _, _ = pair(network)
         for _ in range(3):
             await a.call(B, "echo", b"1234", timeout=1.0)
@@ -296,7 +296,7 @@ def trace(
 
     async def main() -> list[tuple[float, bytes]]:
         loop = asyncio.get_running_loop()
-        network = SimNetwork(Chance(seed), HEALTHY.with_(loss=0.1, reordering=0.1))
+        network = SimNetwork(RngStreams(seed), HEALTHY.with_(loss=0.1, reordering=0.1))
         act(network)
         a, b, _ = pair(network)
         seen: list[tuple[float, bytes]] = []
@@ -326,7 +326,7 @@ def test_cutting_a_link_does_not_shift_later_random_draws() -> None:
     """Otherwise removing one fault from a run would change the whole run."""
 
     async def main(*, cut: bool) -> list[tuple[float, bytes]]:
-        network = SimNetwork(Chance(1), HEALTHY.with_(loss=0.3))
+        network = SimNetwork(RngStreams(1), HEALTHY.with_(loss=0.3))
         a, b, _ = pair(network)
         loop = asyncio.get_running_loop()
         seen: list[tuple[float, bytes]] = []
@@ -346,7 +346,7 @@ def test_cutting_a_link_does_not_shift_later_random_draws() -> None:
 def test_oversized_frame_is_accepted_by_an_empty_queue() -> None:
     async def main() -> None:
         faults = HEALTHY.with_(queue_bytes_max=1000, bytes_per_second=10_000)
-        a, _, got = pair(SimNetwork(Chance(1), faults))
+        a, _, got = pair(SimNetwork(RngStreams(1), faults))
         channel = a.channel(B)
         assert channel.send(bytes(2000))
         assert not channel.send(b"x"), "the queue must now be full"
@@ -362,7 +362,7 @@ def test_corruption_changes_bytes_of_frames_and_of_nothing_else() -> None:
     """Fault N12. Corruption affects neither call payloads nor the number of frames."""
 
     async def main() -> tuple[list[bytes], object]:
-        a, _, got = pair(SimNetwork(Chance(5), Faults(corruption=1.0)))
+        a, _, got = pair(SimNetwork(RngStreams(5), Faults(corruption=1.0)))
         for number in range(100):
             a.channel(B).send(bytes([number] * 20))
         answer = await ask(a)
@@ -380,7 +380,7 @@ def test_corruption_changes_bytes_of_frames_and_of_nothing_else() -> None:
 
 def test_disconnect_discards_queued_frames() -> None:
     async def main() -> tuple[list[bytes], int]:
-        network = SimNetwork(Chance(1), HEALTHY.with_(bytes_per_second=1000))
+        network = SimNetwork(RngStreams(1), HEALTHY.with_(bytes_per_second=1000))
         a, _, got = pair(network)
         channel = a.channel(B)
         for n in range(3):
@@ -398,7 +398,7 @@ def test_disconnect_discards_queued_frames() -> None:
 def test_drained_waits_for_half_of_the_queue_limit_of_the_link(limit: int, left: int) -> None:
     async def main() -> int:
         faults = HEALTHY.with_(queue_bytes_max=limit, bytes_per_second=10_000)
-        a, _, _ = pair(SimNetwork(Chance(1), faults))
+        a, _, _ = pair(SimNetwork(RngStreams(1), faults))
         channel = a.channel(B)
         while channel.send(bytes(100)):
             pass

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from labrpc.grpc import diagnosis, dialer, servicers
-from labrpc.grpc.direct import DirectConnection, NoDirectWay, connect
-from labrpc.grpc.handshake import Violation
+from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, connect
+from labrpc.grpc.handshake import ProtocolViolation
 from labrpc.grpc.message_stream import AwaitedMessages, UpgradableStream
 from labrpc.grpc.transport import GrpcTransport
 from tests.labrpc.test_grpc_services import Shelf
@@ -116,7 +116,7 @@ def test_a_marker_without_a_direct_connection_is_a_violation() -> None:
 
     async def scenario() -> None:
         never = asyncio.get_running_loop().create_future()
-        with pytest.raises(Violation, match="no direct connection"):
+        with pytest.raises(ProtocolViolation, match="no direct connection"):
             await UpgradableStream(AwaitedMessages(Call()), never).for_each(print)
 
     run(scenario())
@@ -255,7 +255,7 @@ def test_retrying_a_blocked_direct_port_loses_no_frame(monkeypatch: pytest.Monke
 
     async def refused(*values: object) -> DirectConnection:
         attempts.append(values)
-        raise NoDirectWay("Connection refused")
+        raise DirectConnectFailed("Connection refused")
 
     monkeypatch.setattr(dialer, "connect", refused)
     monkeypatch.setattr(dialer, "FALLBACK_SECONDS", 0)

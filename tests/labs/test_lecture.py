@@ -18,7 +18,7 @@ COMMANDS = [
 ]
 
 
-def played(command: Command, folder: Path) -> "subprocess.CompletedProcess[str]":
+def run_command(command: Command, folder: Path) -> "subprocess.CompletedProcess[str]":
     """Run a command in its own directory, because reports are written to the current one."""
     line = command.line.replace("python ", f"{sys.executable} ", 1)
     clean = {name: value for name, value in os.environ.items() if not name.startswith("LAB_")}
@@ -33,7 +33,7 @@ def played(command: Command, folder: Path) -> "subprocess.CompletedProcess[str]"
 def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs/examples", tmp_path / "docs/examples")
 
-    run = played(command, tmp_path)
+    run = run_command(command, tmp_path)
 
     assert matches(command.prints, run.stdout.splitlines()), run.stdout + run.stderr
     (page,) = [line.partition("page: ")[2] for line in run.stdout.splitlines() if "page: " in line]
@@ -43,7 +43,7 @@ def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: 
 @pytest.mark.slow
 def test_skeleton_runs_and_fails_only_for_lack_of_a_leader(tmp_path: Path) -> None:
     """The skeleton is a starting point: it lacks only the election that the first part is about."""
-    run = played(
+    run = run_command(
         Command(
             "python -m labs run 3A initial --edition 2025 "
             f"--impl {ROOT}/docs/examples/skeleton_raft.py:MyRaft",

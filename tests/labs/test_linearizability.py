@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from simulator.history import Kind, Operation
-from simulator.linearizability import NotLinearizable, Undecided, check_list, check_register
+from simulator.linearizability import NotLinearizable, SearchExhausted, check_list, check_register
 
 KEY = b"k"
 
@@ -106,7 +106,7 @@ def test_exhausted_search_raises_undecided() -> None:
         *[f"{n} put {n} 0-100" for n in range(12)], "12 get 3 101-102", "12 get 4 103-104"
     )
 
-    with pytest.raises(Undecided):
+    with pytest.raises(SearchExhausted):
         check_register(operations, steps_max=1000)
 
 

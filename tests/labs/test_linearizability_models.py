@@ -51,11 +51,13 @@ def test_the_smallest_window_is_shown() -> None:
     with pytest.raises(NotLinearizable) as violation:
         check_register([*before, *bad, *idle, *after])
 
-    story = str(violation.value).splitlines()[1:]
-    assert len(story) == 4 and story[3].endswith("before these operations: b'old 49'"), story
-    assert "b'new'" in story[0] and "still pending" in story[0]
-    assert "get" in story[1] and "b'new'" in story[1]
-    assert "get" in story[2] and "b'old 49'" in story[2]
+    scenario = str(violation.value).splitlines()[1:]
+    assert len(scenario) == 4 and scenario[3].endswith("before these operations: b'old 49'"), (
+        scenario
+    )
+    assert "b'new'" in scenario[0] and "still pending" in scenario[0]
+    assert "get" in scenario[1] and "b'new'" in scenario[1]
+    assert "get" in scenario[2] and "b'old 49'" in scenario[2]
 
 
 def test_stale_read_report_names_the_earliest_overwrite() -> None:

@@ -15,7 +15,7 @@ from simulator.pair_linearizability import check_pair
 L, R = b"left", b"right"
 
 
-class Story:
+class Scenario:
     """A builder for scripted histories."""
 
     def __init__(self) -> None:
@@ -45,70 +45,70 @@ class Story:
 
 
 def test_atomic_batch_history_is_accepted() -> None:
-    story = Story()
-    story.get(L, 0, 1, None)
-    story.batch(2, 3, b"1")
-    story.get(L, 4, 5, b"1")
-    story.get(R, 4, 5, b"1")
-    story.batch(6, 9, b"2")
-    story.get(R, 7, 8, b"2")
-    story.get(L, 7, 8, b"1")  # concurrent, so it is ordered before the batch
-    story.batch(10, 11, None)
-    story.get(R, 12, 13, None)
+    scenario = Scenario()
+    scenario.get(L, 0, 1, None)
+    scenario.batch(2, 3, b"1")
+    scenario.get(L, 4, 5, b"1")
+    scenario.get(R, 4, 5, b"1")
+    scenario.batch(6, 9, b"2")
+    scenario.get(R, 7, 8, b"2")
+    scenario.get(L, 7, 8, b"1")  # concurrent, so it is ordered before the batch
+    scenario.batch(10, 11, None)
+    scenario.get(R, 12, 13, None)
 
-    story.judge()
+    scenario.judge()
 
 
 def test_torn_batch_is_caught_although_each_key_is_linearizable() -> None:
     """While the batch is in flight, a read sees the new left value and then the old right one."""
-    story = Story()
-    story.batch(0, 1, b"1")
-    story.batch(2, 9, b"2")
-    story.get(L, 3, 4, b"2")
-    story.get(R, 5, 6, b"1")
+    scenario = Scenario()
+    scenario.batch(0, 1, b"1")
+    scenario.batch(2, 9, b"2")
+    scenario.get(L, 3, 4, b"2")
+    scenario.get(R, 5, 6, b"1")
 
     for key in (L, R):
-        check_register(story.history.for_key(key))
+        check_register(scenario.history.for_key(key))
     with pytest.raises(NotLinearizable, match="get half 1"):
-        story.judge()
+        scenario.judge()
 
 
 def test_read_of_an_intermediate_batch_value_is_caught() -> None:
-    story = Story()
-    story.batch(0, 9, b"1", first=b"1?")
-    story.get(R, 3, 4, b"1?")
+    scenario = Scenario()
+    scenario.batch(0, 9, b"1", first=b"1?")
+    scenario.get(R, 3, 4, b"1?")
 
     with pytest.raises(NotLinearizable):
-        story.judge()
+        scenario.judge()
 
 
 @pytest.mark.parametrize("halves", [(b"2", b"2"), (b"1", b"1")])
 def test_batch_with_unknown_outcome_must_be_all_or_nothing(halves: tuple[bytes, bytes]) -> None:
-    story = Story()
-    story.batch(0, 1, b"1")
-    story.batch(2, inf, b"2", happened=None)
-    story.get(L, 10, 11, halves[0])
-    story.get(R, 12, 13, halves[1])
-    story.judge()
+    scenario = Scenario()
+    scenario.batch(0, 1, b"1")
+    scenario.batch(2, inf, b"2", happened=None)
+    scenario.get(L, 10, 11, halves[0])
+    scenario.get(R, 12, 13, halves[1])
+    scenario.judge()
 
-    story.get(R, 14, 15, b"2" if halves[1] == b"1" else b"1")
+    scenario.get(R, 14, 15, b"2" if halves[1] == b"1" else b"1")
     if halves[1] == b"1":
-        story.judge()  # the batch may be applied late
+        scenario.judge()  # the batch may be applied late
     else:
         with pytest.raises(NotLinearizable):
-            story.judge()
+            scenario.judge()
 
 
 def test_failed_batch_must_not_be_visible() -> None:
-    story = Story()
-    story.batch(0, 1, b"1")
-    story.batch(2, 3, b"2", happened=False)
-    story.get(L, 4, 5, b"1")
-    story.judge()
+    scenario = Scenario()
+    scenario.batch(0, 1, b"1")
+    scenario.batch(2, 3, b"2", happened=False)
+    scenario.get(L, 4, 5, b"1")
+    scenario.judge()
 
-    story.get(R, 6, 7, b"2")
+    scenario.get(R, 6, 7, b"2")
     with pytest.raises(NotLinearizable):
-        story.judge()
+        scenario.judge()
 
 
 def test_write_outside_a_batch_is_a_workload_error() -> None:
@@ -123,7 +123,7 @@ def test_random_histories_pass_and_a_forged_read_is_caught(seed: int) -> None:
     """Each operation takes effect at a random instant of its interval. One read is then forged."""
     rng = Random(f"pairs {seed}")
     instants = sorted(rng.uniform(0, 30) for _ in range(40))
-    story, value = Story(), b""
+    scenario, value = Scenario(), b""
     state: bytes | None = None
     reads: list[Operation] = []
     for number, at in enumerate(instants):
@@ -132,12 +132,14 @@ def test_random_histories_pass_and_a_forged_read_is_caught(seed: int) -> None:
             value = b"%d" % number
             state = None if rng.random() < 0.2 else value
             unknown = rng.random() < 0.2
-            story.batch(began, inf if unknown else ended, state, happened=None if unknown else True)
+            scenario.batch(
+                began, inf if unknown else ended, state, happened=None if unknown else True
+            )
         else:
-            story.get(rng.choice((L, R)), began, ended, state)
-            reads.append(story.history.operations[-1])
-    story.judge()
+            scenario.get(rng.choice((L, R)), began, ended, state)
+            reads.append(scenario.history.operations[-1])
+    scenario.judge()
 
     rng.choice(reads).value = b"never written"
     with pytest.raises(NotLinearizable):
-        story.judge()
+        scenario.judge()

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from random import Random
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork, LabServer
 from labs.harness.clerks import ClerkEnds
@@ -59,7 +59,7 @@ async def make_counting(
 
 async def one_server(seed: str) -> tuple[ServerGroup[CountingServer], LabEnd]:
     """Start a group of one server, and return it with a clerk's endpoint to it."""
-    chance = Chance(seed)
+    chance = RngStreams(seed)
     network = LabNetwork(chance.rng("network"))
     group = ServerGroup(make_counting, 1, network, chance, maxraftstate=NEVER)
     await group.start_all()
@@ -106,7 +106,7 @@ def test_partition_is_symmetric_and_connect_all_heals_it() -> None:
     seed = seed_of("test_partition", EDITION)
 
     async def main() -> None:
-        chance = Chance(seed)
+        chance = RngStreams(seed)
         network = LabNetwork(chance.rng("network"))
         ends: dict[int, Sequence[LabEnd]] = {}
 

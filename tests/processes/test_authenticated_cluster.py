@@ -25,7 +25,7 @@ from shardkv import aio
 from shardkv.access.tokens import Credential, derive_credential
 from shardkv.client.credentials import read_token_file
 from shardkv.client.discovery import find_cluster
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from tests.processes.test_traces import PARENT, collector
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.ports import free_base_port
@@ -297,7 +297,7 @@ def test_users_survive_a_restore_and_quorum_loss_recovery(tmp_path: Path) -> Non
         async def read() -> None:
             async with aio.connect(restored.endpoints, token=web) as store:
                 assert await store.get(b"a") == b"1"
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await aio.connect(restored.endpoints).__aenter__()
 
         asyncio.run(read())

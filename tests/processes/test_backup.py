@@ -18,7 +18,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.protocol import admin
-from shardkv.protocol.admin import Nothing
+from shardkv.protocol.admin import Empty
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
@@ -162,9 +162,9 @@ def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_pa
 
 
 async def grown(new: Cluster) -> None:
-    async with new.status_poller() as eyes:
-        await eyes.wait_caught_up()
-        await eyes.until(
+    async with new.status_poller() as poller:
+        await poller.wait_caught_up()
+        await poller.until(
             lambda seen: all(
                 len(list(replicas_in(seen, gid))) == 3
                 and all(len(replica.voters) == 3 for _, replica in replicas_in(seen, gid))
@@ -181,7 +181,7 @@ async def check_mutual_rejection(old: Cluster, new: Cluster) -> None:
         try:
             with pytest.raises(RpcError, match="mismatch"):
                 await transport.call(
-                    Address(theirs.endpoints[0]), admin.STATUS, admin.encode(Nothing()), timeout=5
+                    Address(theirs.endpoints[0]), admin.STATUS, admin.encode(Empty()), timeout=5
                 )
         finally:
             await transport.close()
@@ -238,8 +238,8 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
         run(fill(cluster))
 
         async def leads() -> str:
-            async with cluster.status_poller() as eyes:
-                return await eyes.leader(led)
+            async with cluster.status_poller() as poller:
+                return await poller.leader(led)
 
         leader = run(leads())
         assert cluster.cli("status").status == 0  # warm up the forking process

@@ -36,7 +36,7 @@ from shardkv.errors import (
     VersionOutOfRange,
 )
 from shardkv.protocol import admin
-from shardkv.protocol.admin import ChangeMembers, NodeStatus, Nothing
+from shardkv.protocol.admin import ChangeMembers, Empty, NodeStatus
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Get, Reply, Status, decode_reply, encode_frame
@@ -83,9 +83,9 @@ class ClusterState:
 
 
 async def facts_of(cluster: Cluster) -> ClusterState:
-    async with cluster.status_poller() as eyes:
-        await eyes.wait_caught_up()
-        seen: Seen = await eyes.until(lambda seen: seen, "any answer")
+    async with cluster.status_poller() as poller:
+        await poller.wait_caught_up()
+        seen: Seen = await poller.until(lambda seen: seen, "any answer")
     statuses = [status for status in seen.values() if status is not None]
     return ClusterState(
         tuple(status.pid for status in statuses),
@@ -143,9 +143,9 @@ class RawClient:
             await clerk.get("any")
             assert clerk._internals.config is not None
             self._owners = clerk._internals.config.shards
-        async with self._cluster.status_poller() as eyes:
+        async with self._cluster.status_poller() as poller:
             for gid in (1, 2):
-                self._leaders[gid] = await eyes.leader(gid)
+                self._leaders[gid] = await poller.leader(gid)
 
     async def close(self) -> None:
         await self._transport.close()
@@ -513,8 +513,8 @@ def test_wrong_replica_redirects_and_serves_nothing(cluster: Cluster) -> None:
             version = await clerk.put(key, "here")
             leader = hand.leader(key)
             other_group = 3 - hand.group(key)
-            async with cluster.status_poller() as eyes:
-                other_leader = await eyes.leader(other_group)
+            async with cluster.status_poller() as poller:
+                other_leader = await poller.leader(other_group)
             async with nothing_happens(cluster):
                 for name in cluster.nodes.keys() - {leader}:
                     for operation in (Get(key), hand.put(key, b"x")):
@@ -545,7 +545,7 @@ def test_client_of_another_cluster_is_rejected(cluster: Cluster, tmp_path: Path)
         async with nothing_happens(cluster):
             try:
                 for node in cluster.nodes.values():
-                    for method, body in ((KV, b""), (admin.STATUS, admin.encode(Nothing()))):
+                    for method, body in ((KV, b""), (admin.STATUS, admin.encode(Empty()))):
                         with pytest.raises(Refused, match="cluster id mismatch"):
                             await stranger.call(Address(node.client), method, body, timeout=5)
             finally:
@@ -640,10 +640,10 @@ def test_invalid_member_removal_is_rejected(cluster: Cluster) -> None:
     async def scenario() -> None:
         transport = GrpcTransport(cluster.cluster, "admin")
         try:
-            async with cluster.status_poller() as eyes, nothing_happens(cluster):
-                leader = cluster.nodes[await eyes.leader(1)]
+            async with cluster.status_poller() as poller, nothing_happens(cluster):
+                leader = cluster.nodes[await poller.leader(1)]
                 body = await transport.call(
-                    Address(leader.client), admin.STATUS, admin.encode(Nothing()), timeout=5
+                    Address(leader.client), admin.STATUS, admin.encode(Empty()), timeout=5
                 )
                 group = admin.decode(NodeStatus, body).replica(1)
                 assert group is not None
@@ -714,8 +714,8 @@ def test_join_with_a_node_down_completes_when_retried(cluster: Cluster) -> None:
     assert ended.status == 0, ended
 
     async def serves() -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
+            await poller.wait_caught_up()
             assert await clerk.put("served by three groups", "1") > 0
 
     run(serves())

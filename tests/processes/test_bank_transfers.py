@@ -30,14 +30,14 @@ async def some(clients: BankWorkload, transactions: int, seconds: float = 30.0) 
 @pytest.mark.release
 def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, AsyncExitStack() as stack:
+        async with cluster.status_poller() as poller, AsyncExitStack() as stack:
             clerks = [
                 await stack.enter_async_context(aio.connect(cluster.endpoints))
                 for _ in range(CLIENTS)
             ]
             clients = BankWorkload(clerks, Random(1), pause_max=0.05)
             await clients.open_accounts()
-            operator = Operator(cluster, eyes)
+            operator = Operator(cluster, poller)
             transferring = asyncio.ensure_future(clients.run())
 
             for gid in (1, 2):

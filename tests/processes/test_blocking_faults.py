@@ -34,11 +34,11 @@ class Faults:
         self,
         cluster: Cluster,
         links: Links,
-        eyes: StatusPoller,
+        poller: StatusPoller,
         load: BlockingLoad,
         env: dict[str, str],
     ) -> None:
-        self._cluster, self._links, self._eyes, self._load = cluster, links, eyes, load
+        self._cluster, self._links, self._poller, self._load = cluster, links, poller, load
         self._env = env
         self._has_left = False
 
@@ -57,7 +57,7 @@ class Faults:
         """Cut the leader off from its peers, while clients can still reach it."""
         one, other = (name for name in self._cluster.nodes if name != leader)
         self._links.keep_only((one, other))
-        await self._eyes.leader(1, other_than=leader)
+        await self._poller.leader(1, other_than=leader)
         await self._load.progress(CALLS)
         self._links.reconnect()
 
@@ -100,18 +100,20 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         transport = GrpcTransport(
             cluster.cluster, "test", tls=tls and certs.tls(tls), credential=lambda _: shown
         )
-        eyes = StatusPoller(Operator(transport, {n.name: n.client for n in cluster.nodes.values()}))
+        poller = StatusPoller(
+            Operator(transport, {n.name: n.client for n in cluster.nodes.values()})
+        )
         login = {"SHARDKV_TOKEN_FILE": str(token)} if token else {}
         try:
             async with proxied_cluster.through_proxies(cluster) as links:
-                await eyes.wait_caught_up(60)
+                await poller.wait_caught_up(60)
                 load = BlockingLoad(cluster.directory / "load", cluster.endpoints, env | login)
                 with closing(load):
-                    inject = Faults(cluster, links, eyes, load, env)
+                    inject = Faults(cluster, links, poller, load, env)
                     await load.progress(5 * CALLS)
                     for fault in faults:
-                        await getattr(inject, fault)(await eyes.leader(1))
-                        await eyes.wait_caught_up(60)
+                        await getattr(inject, fault)(await poller.leader(1))
+                        await poller.wait_caught_up(60)
                         await load.progress(2 * CALLS)
                     await load.finish()
                 await asyncio.to_thread(verify, cluster, load, token)
@@ -122,7 +124,7 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         with shardkv.connect(cluster.endpoints, tls=tls, token=token, timeout=30) as kv:
             check([call for calls in load.calls.values() for call in calls], kv)
             if protected:
-                with pytest.raises(shardkv.NotAllowed):
+                with pytest.raises(shardkv.PermissionDenied):
                     kv.put("outside", "the prefix")
         assert_coverage(load)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv import KEEP, NotLoggedIn, ShardKVError, Store
+from shardkv import KEEP, ShardKVError, Store, Unauthenticated
 from shardkv.protocol.files import HEAD
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
@@ -98,7 +98,7 @@ def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Pa
             compare(kv, PLAIN + WITH_TTL, OTHERS)
 
             as_ops(cluster, "user", "remove", "web", **env)
-            with pytest.raises(NotLoggedIn):
+            with pytest.raises(Unauthenticated):
                 wait_for(lambda: kv.get("web/none"), "the end of the login")
             add_user(cluster, "web", "--write", "web/", **env)
             wait_for(lambda: outcomes(kv, "web/none", PLAIN[:1]) == ["absent"], "the new login")

@@ -125,9 +125,9 @@ def test_stopping_node_is_unready_before_it_transfers_leadership(tmp_path: Path)
         cluster.start()
 
         async def leader() -> str:
-            async with cluster.status_poller() as eyes:
-                await eyes.wait_caught_up()
-                return await eyes.leader(1)
+            async with cluster.status_poller() as poller:
+                await poller.wait_caught_up()
+                return await poller.leader(1)
 
         name = asyncio.run(leader())
         others = [node for node in cluster.nodes if node != name]

@@ -77,7 +77,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """
 
     async def fill(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
             for turn in range(3):
                 for number in range(60):
                     await clerk.put(f"key {number}", f"{turn}" * 2000)
@@ -85,13 +85,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
                     cluster.send("n3", signal.SIGTERM)
                     cluster.wait_ended("n3")
                     await asyncio.to_thread(cluster.restart, "n3")
-                await eyes.wait_caught_up()
+                await poller.wait_caught_up()
 
             def has_tables() -> bool:
                 return any((cluster.nodes["n3"].data / "data").glob("*.ldb"))
 
             await asyncio.to_thread(wait_for, has_tables, "tables in n3's data database")
-            await eyes.until(is_cut, "n3's log cut to what its tables hold")
+            await poller.until(is_cut, "n3's log cut to what its tables hold")
         cluster.send("n3", signal.SIGTERM)
         cluster.wait_ended("n3")
 
@@ -196,8 +196,8 @@ def test_node_starts_with_corrupt_optional_files_and_one_bad_promise(
 
 
 async def catches_up(cluster: Cluster) -> None:
-    async with cluster.status_poller() as eyes:
-        await eyes.wait_caught_up()
+    async with cluster.status_poller() as poller:
+        await poller.wait_caught_up()
 
 
 @pytest.mark.parametrize("kind", some(KINDS))
@@ -310,12 +310,12 @@ def test_rolled_back_node_is_excluded_and_reported_by_status(
     }
 
     async def append(cluster: Cluster, letter: str) -> str:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
             for _ in range(20):
                 await clerk.append("letters", letter)
             value = await clerk.get("letters")
             assert value is not None and value.endswith(letter.encode() * 20)
-            return await eyes.leader(1)
+            return await poller.leader(1)
 
     def stop(cluster: Cluster, name: str) -> None:
         cluster.send(name, signal.SIGTERM)

@@ -33,9 +33,9 @@ NO_LOG_FLUSH = 2
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(100)
-            victim = await pick(cluster, eyes, which)
+            victim = await pick(cluster, poller, which)
             node = cluster.nodes[victim]
             # Every write past the end of a file now fails as on a full disk, including the log's
             # next.
@@ -51,7 +51,7 @@ def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
             assert "storage failed" in (node.data / "node.log").read_text()
             await load.wait_for_operations(150)  # the other nodes keep serving
             await asyncio.to_thread(cluster.restart, victim)  # there is free space again
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.wait_for_operations(50)
             await load.finish()
 
@@ -59,9 +59,9 @@ def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
         run(scenario(cluster))
 
 
-async def pick(cluster: Cluster, eyes: StatusPoller, which: str) -> str:
+async def pick(cluster: Cluster, poller: StatusPoller, which: str) -> str:
     """Return the leader of group 1, or a node that does not lead it."""
-    leader = await eyes.leader(1)
+    leader = await poller.leader(1)
     return leader if which == "leader" else min(cluster.nodes.keys() - {leader})
 
 
@@ -87,9 +87,9 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(50)
-            victim = await pick(cluster, eyes, "follower")
+            victim = await pick(cluster, poller, "follower")
             cluster.kill(victim)
             node = cluster.nodes[victim]
             cluster.exit_report(victim)
@@ -111,7 +111,7 @@ def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> 
             assert not rest, "nothing may be written after a write that failed"
             await load.wait_for_operations(100)
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.finish()
 
     with running(tmp_path) as cluster:
@@ -212,7 +212,7 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
     """All three nodes share one disk, so all of them lose whatever was not synced."""
 
     async def scenario(cluster: Cluster, disk: Disk) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             for _ in range(3):
                 await load.wait_for_operations(150)
                 disk.cut_power()
@@ -223,7 +223,7 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
                 disk.mount()
                 await asyncio.to_thread(cluster.start, "--nodes", "3")
             await load.wait_for_operations(150)
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.finish()
 
     with (

@@ -265,12 +265,12 @@ def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> 
 
 def test_documented_procedures_are_found() -> None:
     """Each procedure has its expected output, and a `goes on` section joins the previous one."""
-    played = sections()
+    procedures = sections()
 
-    assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(played)
-    assert {"Self-healing", "Read consistency"} <= set(played)
+    assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(procedures)
+    assert {"Self-healing", "Read consistency"} <= set(procedures)
     assert all(
-        any(isinstance(step, Command | Program) for step in steps) for steps in played.values()
+        any(isinstance(step, Command | Program) for step in steps) for steps in procedures.values()
     )
 
 

@@ -30,8 +30,8 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes["n3"]
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
             await kv.put("k", "v")
             await asyncio.to_thread(
                 wait_for,
@@ -45,7 +45,7 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
                 await asyncio.to_thread(shutil.copytree, node.data, copy)
             (copies[1] / ENDPOINTS_FILE).unlink()
             await asyncio.to_thread(cluster.restart, "n3")
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
 
             for copy in copies:
                 process = beside(cluster, copy)
@@ -57,7 +57,7 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
             )
             assert not took_part, "the copy must be detected before it can vote"
 
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await kv.put("k", "w")
 
     with running(tmp_path) as cluster:

@@ -41,9 +41,9 @@ def test_a_killed_leader_is_replaced_before_any_timeout(tmp_path: Path, use_tls:
 def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None:
     """The nodes use gRPC streams here, because direct connections would bypass the proxies."""
 
-    async def terms(eyes: StatusPoller) -> list[int]:
-        await eyes.wait_caught_up(40)
-        return await eyes.until(
+    async def terms(poller: StatusPoller) -> list[int]:
+        await poller.wait_caught_up(40)
+        return await poller.until(
             lambda seen: [one.term for gid in (0, 1) for _, one in replicas_in(seen, gid)], "terms"
         )
 
@@ -53,10 +53,10 @@ def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None
     async def scenario(cluster: Cluster) -> None:
         async with (
             proxied_cluster.through_proxies(cluster) as links,
-            cluster.status_poller() as eyes,
+            cluster.status_poller() as poller,
         ):
-            before = await terms(eyes)
-            leader = await eyes.leader(1)
+            before = await terms(poller)
+            leader = await poller.leader(1)
             follower, other = (name for name in cluster.nodes if name != leader)
             earlier = reports(cluster, follower)
 
@@ -73,11 +73,11 @@ def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None
                 await asyncio.sleep(0.2)
                 links.reconnect()
                 await asyncio.sleep(1)
-            assert await terms(eyes) == before
+            assert await terms(poller) == before
 
             earlier = reports(cluster, other)
             cluster.kill(leader)
-            await eyes.leader(1, other_than=leader)
+            await poller.leader(1, other_than=leader)
             assert reports(cluster, other) == earlier + 1
 
     with running(tmp_path, settings=election_timeout(3)) as cluster:

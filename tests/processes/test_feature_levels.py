@@ -67,8 +67,8 @@ def test_old_client_blocks_only_on_a_locked_key(tmp_path: Path, commit: str) -> 
         return subprocess.run(asked, capture_output=True, text=True, check=True).stdout.strip()
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
             for key in ("locked", "free"):
                 await kv.put(key, "before")
             for words in (("put", "locked", "after"), ("get", "locked"), ("list", "lo")):
@@ -96,10 +96,10 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
     keys = [f"{number} account" for number in range(12)]
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
-            await restart_as(cluster, eyes, "n2", second)
-            await restart_as(cluster, eyes, "n1", None)
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
+            await restart_as(cluster, poller, "n2", second)
+            await restart_as(cluster, poller, "n1", None)
             await plain(kv)
             config = kv._internals.config
             assert config is not None
@@ -110,7 +110,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
 
             with pytest.raises(shardkv.Unavailable, match="older version"):
                 await kv.txn([], [Add(key) for key in ours], timeout=3.0)
-            await restart_as(cluster, eyes, "n3", None)
+            await restart_as(cluster, poller, "n3", None)
             assert (await kv.txn([], [Add(key) for key in ours], timeout=30.0)).numbers == (
                 1,
             ) * len(ours)
@@ -118,7 +118,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
                 await kv.txn([], [Add(key) for key in keys], timeout=3.0)
             await plain(kv)
 
-            await restart_as(cluster, eyes, "n2", None)
+            await restart_as(cluster, poller, "n2", None)
             done = None
             for _ in range(50):  # the client retries once a second
                 done = done or await added(kv, keys)
@@ -141,7 +141,7 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
             said = (cluster.directory / f"{data.name}.err").read_text()
             assert "Start the newer version that wrote it" in said
 
-    async def added(kv: aio.Clerk, keys: list[str]) -> shardkv.Done | None:
+    async def added(kv: aio.Clerk, keys: list[str]) -> shardkv.TxnResult | None:
         try:
             return await kv.txn([], [Add(key) for key in keys], timeout=5.0)
         except shardkv.NotOneShard:

@@ -58,14 +58,14 @@ def with_disks(directory: Path) -> Iterator[tuple[Cluster, Disks]]:
 
 def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, disks: Disks) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(300)
-            victim = await eyes.leader(1)
+            victim = await poller.leader(1)
             disk, node = disks[victim], cluster.nodes[victim]
 
             disk.fill(percent_left=4.0)
             begun = time.monotonic()
-            await eyes.until(
+            await poller.until(
                 lambda seen: leads_nothing(seen, victim), "led from where there is room", 30
             )
             print(f"led from elsewhere {time.monotonic() - begun:.1f} s after the watermark")
@@ -79,11 +79,11 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
 
             disk.fill_up()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.wait_caught_up(60)
+            await poller.wait_caught_up(60)
             assert not (node.data / BALLAST_FILE).exists(), (
                 "the ballast must be freed to open the databases"
             )
-            assert leads_nothing(await looked(eyes), victim)
+            assert leads_nothing(await looked(poller), victim)
             await load.wait_for_operations(300)
 
             os.kill(node.pid, signal.SIGKILL)
@@ -100,7 +100,7 @@ def test_leader_with_a_full_disk_steps_down_and_restarts_on_its_ballast(tmp_path
 
             disk.empty()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.wait_caught_up(60)
+            await poller.wait_caught_up(60)
             wait_for((node.data / BALLAST_FILE).exists, "a ballast again")
             await load.wait_for_operations(300)
             await load.finish()
@@ -113,10 +113,10 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
     """Two of the three disks are full, whichever node leads, and then all three are."""
 
     async def scenario(cluster: Cluster, disks: Disks) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
             await clerk.put("kept", "before")
             await clerk.put("deleted", "x" * 1000)
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             others = [name for name in disks if name != leader]
 
             for full in (others, [leader]):
@@ -133,7 +133,7 @@ def test_majority_of_full_disks_rejects_puts_but_accepts_deletes(tmp_path: Path)
             for disk in disks.values():
                 disk.empty()
             await wait_until_writable(clerk)
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
 
     with with_disks(tmp_path) as (cluster, disks):
         run(scenario(cluster, disks))
@@ -186,6 +186,6 @@ def leads_nothing(seen: Seen, name: str) -> bool:
     return all(leader_in(seen, gid) not in ("", name) for gid in (0, 1))
 
 
-async def looked(eyes: StatusPoller) -> Seen:
+async def looked(poller: StatusPoller) -> Seen:
     """Return the nodes' current status."""
-    return await eyes.until(lambda seen: seen, "a look")
+    return await poller.until(lambda seen: seen, "a look")

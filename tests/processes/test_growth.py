@@ -90,10 +90,10 @@ def is_even(seen: Seen) -> bool:
 def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_path: Path) -> None:
     """A fourth and then a fifth node join, and each time a node is killed during rebalancing."""
 
-    async def transactions(eyes: StatusPoller, bank: BankWorkload) -> None:
+    async def transactions(poller: StatusPoller, bank: BankWorkload) -> None:
         """Wait until 30 more operations have succeeded."""
         since = asyncio.get_running_loop().time()
-        await eyes.until(
+        await poller.until(
             lambda _: sum(since < step.began < step.ended < inf for step in bank.steps) >= 30,
             "more transactions",
             SECONDS_MAX,
@@ -107,14 +107,14 @@ def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_pat
             status = seen[name]
             return status is not None and any(replica.shards for replica in status.replicas)
 
-        async with cluster.status_poller() as eyes:
-            await eyes.until(has_a_shard, f"a shard on {name}", SECONDS_MAX)
-            victim = await eyes.leader(leader_of)
+        async with cluster.status_poller() as poller:
+            await poller.until(has_a_shard, f"a shard on {name}", SECONDS_MAX)
+            victim = await poller.leader(leader_of)
             await asyncio.to_thread(cluster.kill, victim)
-            await transactions(eyes, bank)
+            await transactions(poller, bank)
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.until(is_even, f"even shares on {size} nodes", SECONDS_MAX)
-            await transactions(eyes, bank)
+            await poller.until(is_even, f"even shares on {size} nodes", SECONDS_MAX)
+            await transactions(poller, bank)
 
     async def scenario(cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:

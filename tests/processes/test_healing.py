@@ -81,15 +81,15 @@ def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim:
     """Four nodes host three groups of three under load, and one node never returns."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(100)
-            await eyes.until(all_registered, "every node known to every other")
-            leader = await eyes.leader(0)
+            await poller.until(all_registered, "every node known to every other")
+            leader = await poller.leader(0)
             gone = leader if victim == "the controller's leader" else pick(cluster, leader)
             cluster.kill(gone)
             died = time.monotonic()
             commits: dict[int, int] = {}
-            await eyes.until(lambda seen: without(seen, gone, commits), "replicas made anew", 30)
+            await poller.until(lambda seen: without(seen, gone, commits), "replicas made anew", 30)
             took = time.monotonic() - died
             print(f"replicas of {gone} made anew {took:.1f} s after it was killed, grace {GRACE} s")
             assert took > GRACE - 1, "the replacement must wait for the grace period"
@@ -113,10 +113,10 @@ def pick(cluster: Cluster, leader: str) -> str:
 
 @pytest.mark.release
 def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
-    async def scenario(cluster: Cluster, eyes: StatusPoller) -> None:
-        gone = pick(cluster, await eyes.leader(0))
+    async def scenario(cluster: Cluster, poller: StatusPoller) -> None:
+        gone = pick(cluster, await poller.leader(0))
         cluster.kill(gone)
-        await eyes.until(lambda seen: bool(leader_in(seen, 1)), "led")
+        await poller.until(lambda seen: bool(leader_in(seen, 1)), "led")
         deadline = time.monotonic() + 20
         while (await told(cluster)).get("nodes", {}).get(gone, {}).get("health") != "dead":
             assert time.monotonic() < deadline
@@ -126,8 +126,8 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
         assert any("heal: false" in line for line in report["why"])
 
     async def main(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes:
-            await scenario(cluster, eyes)
+        async with cluster.status_poller() as poller:
+            await scenario(cluster, poller)
 
     settings = {"SHARDKV_HEAL_GRACE_SECONDS": "2", "SHARDKV_HEAL": "false"}
     with running(tmp_path, nodes=4, groups=1, settings=settings) as cluster:
@@ -140,7 +140,7 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     """All three nodes share a 2 GiB disk. One then dies, and restarts by freeing its ballast."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
             await clerk.put("key", "before")
             disk.fill(percent_left=4.0)
             deadline = time.monotonic() + 10
@@ -161,14 +161,14 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
             status = await asyncio.to_thread(cluster.cli, "status")
             assert "disk full" in status.out.decode()
             assert status.status == 1 and "free_percent_min" in status.err
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
 
             disk.fill(percent_left=1.0)
             cluster.kill("n1")
             ballast = cluster.nodes["n1"].data / BALLAST_FILE
             assert ballast.stat().st_size == 64 * MIB
             await asyncio.to_thread(cluster.restart, "n1")
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             assert not ballast.exists(), "the ballast must be freed to open the databases"
 
             disk.empty()
@@ -194,22 +194,22 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
     """Only this node sees the shared disk as full, because its watermark exceeds the free space."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(50)
-            full = await eyes.leader(1)
+            full = await poller.leader(1)
             await asyncio.to_thread(cluster.kill, full)
             cluster.exit_report(full)
             node = cluster.nodes[full]
             disk.fill(percent_left=30.0)
             node.process = cluster.start_node(node.data, "--free-percent-min", "50")
             node.pid = node.process.pid
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             report = await told(cluster)
             deadline = time.monotonic() + 30
             while report.get("nodes", {}).get(full, {}).get("roomy", True):
                 assert time.monotonic() < deadline, report
                 report = await told(cluster)
-            await eyes.until(
+            await poller.until(
                 lambda seen: all(leader_in(seen, gid) not in ("", full) for gid in (0, 1)),
                 "led from elsewhere",
                 30,
@@ -249,17 +249,17 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
     """Each of the leader's syncs takes 3 s, three times the longest election timeout of 1 s."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(100)
-            slow = await eyes.leader(1)
+            slow = await poller.leader(1)
             with slow_disk(cluster.nodes[slow].pid, 3.0):
                 began = time.monotonic()
-                await eyes.until(
+                await poller.until(
                     lambda seen: leader_in(seen, 1) not in ("", slow), "led from elsewhere"
                 )
                 print(f"group 1 is led from elsewhere after {time.monotonic() - began:.1f} s")
                 await load.wait_for_operations(200)
-                assert await eyes.leader(1) != slow, "leadership must not return to the slow node"
+                assert await poller.leader(1) != slow, "leadership must not return to the slow node"
                 report = await told(cluster)
                 assert (
                     not report
@@ -267,7 +267,7 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
                     or report["nodes"][slow]["health"] != "alive"
                 )
             await load.finish()
-            await eyes.wait_caught_up(60)
+            await poller.wait_caught_up(60)
 
     with running(tmp_path) as cluster:
         run(scenario(cluster))

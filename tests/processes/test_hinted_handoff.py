@@ -54,7 +54,7 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
 ) -> None:
     """Run for the given number of rounds, or for as many as fit in the time limit."""
 
-    async def story(cluster: Cluster, stack: AsyncExitStack) -> None:
+    async def scenario(cluster: Cluster, stack: AsyncExitStack) -> None:
         enter, nodes = stack.enter_async_context, cluster.nodes
         peers = await enter(Links({name: Address(node.peer) for name, node in nodes.items()}))
         clients = await enter(Links({name: Address(node.client) for name, node in nodes.items()}))
@@ -62,17 +62,17 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
             await asyncio.to_thread(cluster.kill, name)
             proxied_cluster.start(cluster, name, peers, clients)
             stack.push_async_callback(asyncio.to_thread, cluster.kill, name)  # stops its dialing
-        eyes = await enter(cluster.status_poller())
-        await eyes.wait_caught_up(60)
+        poller = await enter(cluster.status_poller())
+        await poller.wait_caught_up(60)
         one, two = [await enter(shardkv.aio.connect(nodes[name].client)) for name in ("n1", "n2")]
         names = ("both", "gone", "stays")
         await two.put_many({f"cart/{n}/{name}": "old" for n in range(most) for name in names})
-        await eyes.wait_caught_up(60)
+        await poller.wait_caught_up(60)
 
         for links in (peers, clients):
             links.keep_only(("n2", "n3"))
-        await eyes.leader(1, other_than="n1")
-        await eyes.until(lambda seen: is_alone(seen, "n1"), "n1 hears no leader")
+        await poller.leader(1, other_than="n1")
+        await poller.until(lambda seen: is_alone(seen, "n1"), "n1 hears no leader")
         clock = asyncio.get_running_loop().time
         until, rounds = clock() + seconds, 0
         for n in takewhile(lambda _: clock() < until, range(most)):
@@ -109,7 +109,7 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
 
     async def whole(cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:
-            await story(cluster, stack)
+            await scenario(cluster, stack)
 
     with running(tmp_path, settings=KEEPS) as cluster:
         run(whole(cluster), 400)

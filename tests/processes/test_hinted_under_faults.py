@@ -208,8 +208,8 @@ async def play(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
         await asyncio.to_thread(cluster.kill, name)
         proxied_cluster.start(cluster, name, *links)
     stack.push_async_callback(asyncio.to_thread, cluster.crash)  # before the proxies close
-    eyes = await enter(cluster.status_poller())
-    await eyes.wait_caught_up(90)
+    poller = await enter(cluster.status_poller())
+    await poller.wait_caught_up(90)
 
     clients: list[PythonClient | HttpClient] = [HttpClient(cluster)]
     addresses = [node.client for node in nodes.values()]
@@ -226,7 +226,7 @@ async def play(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
         await faults.run()
         workload.is_over = True
 
-    await eyes.wait_caught_up(90)
+    await poller.wait_caught_up(90)
     await asyncio.to_thread(wait_for, lambda: is_delivered(cluster), "the handoff", 90, pause=0.5)
     await asyncio.gather(*[workload.check(kv, key) for key in ledger.writes])
     print(f"{len(ledger.writes)} keys, {dict(ledger.figures)}, faults {dict(faults.counts)}")

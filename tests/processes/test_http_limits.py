@@ -127,7 +127,7 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
     head = b"PUT /kv/held HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n"
     body = head + b"Content-Length: 100\r\n\r\n"
 
-    async def story() -> tuple[list[bytes], list[bytes], float]:
+    async def scenario() -> tuple[list[bytes], list[bytes], float]:
         # Open the connections to other nodes that the keys below need, before taking the baseline.
         asks = [b"GET /kv/meanwhile%d HTTP/1.0\r\n\r\n" % number for number in range(64)]
         warm = [until_closed(target, one) for one in asks]
@@ -168,7 +168,7 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
         return slow, silent, held_seconds
 
     begun = time.monotonic()
-    slow, silent, held_seconds = run(story())
+    slow, silent, held_seconds = run(scenario())
     assert time.monotonic() - begun > min(HEADERS_SECONDS, BODY_SECONDS)
 
     assert {answer[9:12] for answer in slow} == {b"408"}
@@ -216,14 +216,14 @@ def test_random_disconnects_cause_no_duplicate_writes_or_leaks(cluster: Cluster)
         finally:
             writer.transport.abort()
 
-    async def story() -> list[int]:
+    async def scenario() -> list[int]:
         answered: list[int] = []
         for at in range(0, CANCELS, 50):
             await asyncio.gather(*(one(number, answered) for number in range(at, at + 50)))
         return answered
 
     before = figures(target)
-    answered = run(story())
+    answered = run(scenario())
 
     wait_for(back_to(cluster, before), "nothing of them to be left")
     done = [int(word) for word in ask(target, "GET", "/kv/left", headers=ACCEPT)[1].split()]

@@ -32,10 +32,10 @@ def memory_bytes(pid: int) -> int:
 
 
 async def used_a_little(cluster: Cluster) -> None:
-    async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+    async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
         for number in range(50):
             await clerk.put(f"key {number}", "x" * 256)
-        await eyes.wait_caught_up()
+        await poller.wait_caught_up()
 
 
 @pytest.mark.release

@@ -36,16 +36,16 @@ SERVICE_GAP_SECONDS_MAX = 2.0
 def test_repeated_leader_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> list[float]:
         gaps = []
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             for _ in range(3):
                 await load.wait_for_operations(150)
-                leader = await eyes.leader(1)
+                leader = await poller.leader(1)
                 killed = time.monotonic()
                 cluster.kill(leader)
                 await load.wait_for_operations(150)
                 gaps.append(load.longest_gap(killed, time.monotonic()))
                 cluster.restart(leader)
-                await eyes.wait_caught_up()
+                await poller.wait_caught_up()
             await load.wait_for_operations(50)
             await load.finish()
         return gaps
@@ -61,13 +61,13 @@ def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) ->
     """`up` is killed too. It restarts without flags, and the clerks continue where they stopped."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             for _ in range(3):
                 await load.wait_for_operations(150)
                 cluster.crash()
                 await asyncio.to_thread(cluster.start, "--nodes", "3")
             await load.wait_for_operations(150)
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.finish()
 
     with running(tmp_path) as cluster:
@@ -77,10 +77,10 @@ def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) ->
 @pytest.mark.release
 def test_a_minority_answers_no_read_and_no_write(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as clerk:
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
             await clerk.put("before", "1")
-            await eyes.wait_caught_up()
-            leader = await eyes.leader(1)
+            await poller.wait_caught_up()
+            leader = await poller.leader(1)
             for name in cluster.nodes.keys() - {leader}:
                 cluster.kill(name)
 
@@ -169,9 +169,9 @@ def test_up_stops_cleanly_on_signals_and_sigterm_transfers_leadership(
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: Cluster) -> float:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(100)
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             asked = time.monotonic()
             cluster.send(leader, signal.SIGTERM)
             await load.wait_for_operations(100)
@@ -179,7 +179,7 @@ def test_up_stops_cleanly_on_signals_and_sigterm_transfers_leadership(
             cluster.wait_ended(leader, 6)
             assert cluster.exit_report(leader)[0] == "exited with status 0"
             cluster.restart(leader)
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.finish()
             return gap
 

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client import watches
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.transactions import Add
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import Cluster, running
@@ -98,7 +98,7 @@ def test_a_revocation_reaches_open_connections(cluster: Cluster, change: tuple[s
                     upload.close,
                 ]
                 for call in refused:
-                    with pytest.raises(NotAllowed):
+                    with pytest.raises(PermissionDenied):
                         await call()
             await download.close()
             assert len({*(await ops.get_many(KEYS)).values()}) == 1
@@ -116,7 +116,7 @@ def test_idle_watch_ends_when_its_permission_is_revoked(
     async def main() -> None:
         async with aio.connect(cluster.endpoints, token=token) as kv, kv.watch("quiet/") as watch:
             await asyncio.to_thread(as_ops, cluster, "user", "set", "quiet", "--no-rights")
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 async with asyncio.timeout(15):
                     await anext(watch)
 
@@ -137,7 +137,7 @@ def test_fsspec_is_confined_to_the_users_prefix(cluster: Cluster, tmp_path: Path
         fs.rm("fs/", recursive=True)
         assert fs.find("fs/") == []
         for other in ("f", "billing/7"):
-            with pytest.raises(NotAllowed, match=f"may not read '{other}'"):
+            with pytest.raises(PermissionDenied, match=f"may not read '{other}'"):
                 fs.exists(other)
     finally:
         fs.close()

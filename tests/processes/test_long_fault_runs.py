@@ -49,10 +49,10 @@ def play(
         load = Load(
             cluster.endpoints, clients=10, lists=24, registers=64, pause=0.002, timeout=25.0
         )
-        async with cluster.status_poller() as eyes, load:
+        async with cluster.status_poller() as poller, load:
             await load.wait_for_operations(200)
-            await body(cluster, eyes, load)
-            await eyes.wait_caught_up(60)
+            await body(cluster, poller, load)
+            await poller.wait_caught_up(60)
             judged = await load.fill_history()
             await load.finish()
             return judged
@@ -67,10 +67,10 @@ async def after(seconds: float) -> None:
 
 
 def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         until = time.monotonic() + FOR_SECONDS
         while time.monotonic() < until:
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             begun = time.monotonic()
             cluster.kill(leader)
             await load.wait_for_operations(50)
@@ -84,7 +84,7 @@ def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
 def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
     with disk_of_its_own(tmp_path) as disk:
 
-        async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+        async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
             for cycle in range(4):
                 await load.wait_for_operations(2000, 60)
                 if cycle % 2:
@@ -102,12 +102,12 @@ def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
 
 
 def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         for seconds in (2.0, 8.0, 4.0):
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             cluster.pause(leader)
             paused = time.monotonic()
-            await eyes.leader(1, other_than=leader)
+            await poller.leader(1, other_than=leader)
             await load.wait_for_operations(300)
             await after(paused + seconds - time.monotonic())
             cluster.resume(leader)
@@ -121,9 +121,9 @@ def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path)
 def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: str) -> None:
     """The leader's next call gets EIO, on whichever file. A retry would succeed."""
 
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         for cycle in range(2):
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             process = cluster.nodes[leader].pid
             paths = [word for path in files_of(cluster, leader) for word in ("-P", path)]
             strace = attach(process, paths, f"inject={call}:error=EIO:when={20 + cycle}")
@@ -135,7 +135,7 @@ def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: s
             log = (cluster.nodes[leader].data / "node.log").read_text()
             assert "storage failed" in log, log[-2000:]
             await asyncio.to_thread(cluster.restart, leader)
-            await eyes.wait_caught_up(40)
+            await poller.wait_caught_up(40)
 
     play(tmp_path, body)
 
@@ -172,26 +172,26 @@ def end(strace: "subprocess.Popen[bytes]") -> None:
 def test_9_a_leader_whose_disk_is_slow_does_not_hold_up_its_group(tmp_path: Path) -> None:
     """Each sync takes 2 s (a gray failure), so it transfers leadership and the others serve."""
 
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         for _ in range(2):
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             strace = attach(cluster.nodes[leader].pid, [], "inject=fdatasync:delay_enter=2000000")
             slow = time.monotonic()
             try:
-                await eyes.leader(1, other_than=leader)
+                await poller.leader(1, other_than=leader)
                 await load.wait_for_operations(1000, 60)
                 print(f"{load.longest_gap(slow, time.monotonic()):.2f} s without service")
             finally:
                 end(strace)
-            await eyes.wait_caught_up(40)
+            await poller.wait_caught_up(40)
 
     play(tmp_path, body)
 
 
 def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) -> None:
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         for which in ("leader", "follower", "leader", "follower"):
-            leader = await eyes.leader(1)
+            leader = await poller.leader(1)
             victim = leader if which == "leader" else min(cluster.nodes.keys() - {leader})
             node = cluster.nodes[victim]
             longest = longest_log(node.data / "log")
@@ -202,7 +202,7 @@ def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) 
             await load.wait_for_operations(500)
             assert "storage failed" in (node.data / "node.log").read_text()
             await asyncio.to_thread(cluster.restart, victim)
-            await eyes.wait_caught_up(40)
+            await poller.wait_caught_up(40)
 
     play(tmp_path, body)
 
@@ -214,7 +214,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
     must always start once the file is restored.
     """
 
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
         rng = Random(10)
         refused = 0
         for cycle in range(12):
@@ -241,7 +241,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
                 await asyncio.to_thread(cluster.restart, victim)
             else:  # it has moved on, so the old copy would now be a rollback
                 shutil.rmtree(kept)
-            await eyes.wait_caught_up(40)
+            await poller.wait_caught_up(40)
         print(f"{refused} of 12 damages were refused")
         assert refused >= 5
 
@@ -285,8 +285,8 @@ def damage(path: Path, rng: Random, cycle: int) -> str:
 def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -> None:
     """A group joins or leaves every two seconds, with a kill -9 between any two changes."""
 
-    async def body(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
-        operator = Operator(cluster, eyes)
+    async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
+        operator = Operator(cluster, poller)
         changes = [("leave", "2"), ("join", "2=n1,n2,n3")]
         for cycle in range(8):
             begun = time.monotonic()

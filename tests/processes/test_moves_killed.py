@@ -29,9 +29,9 @@ STEPS = [
 """Each migration step, and the side whose leader performs it."""
 
 
-async def moves(cluster: Cluster, eyes: StatusPoller, load: Load, dooms: Path) -> None:
+async def moves(cluster: Cluster, poller: StatusPoller, load: Load, dooms: Path) -> None:
     """Run one migration per step, and kill a leader in each."""
-    owner, number = 1 + (1 in dict(await owners(eyes, 2))), 1
+    owner, number = 1 + (1 in dict(await owners(poller, 2))), 1
     for step, where in STEPS:
         await load.wait_for_operations(40)
         source, owner = owner, 3 - owner
@@ -46,7 +46,7 @@ async def moves(cluster: Cluster, eyes: StatusPoller, load: Load, dooms: Path) -
         await load.wait_for_operations(20)
         for name in [name for name in cluster.nodes if not cluster.runs(name)]:
             crashing_node.start(cluster, name, dooms)
-        await eyes.until(settled_in(number), f"{step} survived", 40)
+        await poller.until(settled_in(number), f"{step} survived", 40)
     await load.finish()
 
 
@@ -65,19 +65,19 @@ def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> 
             await asyncio.to_thread(cluster.kill, name)
             await asyncio.to_thread(cluster.exit_report, name)
             crashing_node.start(cluster, name, dooms)
-        async with cluster.status_poller() as eyes:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller:
+            await poller.wait_caught_up()
             async with Load(cluster.endpoints) as load:
-                await moves(cluster, eyes, load, dooms)
-            await eyes.wait_caught_up()
+                await moves(cluster, poller, load, dooms)
+            await poller.wait_caught_up()
 
     with running(tmp_path, groups=2, shards=SHARDS) as cluster:
         run(scenario(cluster), seconds=170)
 
 
-async def owners(eyes: StatusPoller, gid: int) -> list[tuple[int, str]]:
+async def owners(poller: StatusPoller, gid: int) -> list[tuple[int, str]]:
     """Return a group's shards and their phases, according to its leader."""
-    await eyes.leader(gid)
+    await poller.leader(gid)
 
     def found(seen: Seen) -> list[tuple[int, str]]:
         return [
@@ -89,7 +89,7 @@ async def owners(eyes: StatusPoller, gid: int) -> list[tuple[int, str]]:
             for shard in replica.shards
         ]
 
-    return await eyes.until(found, f"the shards of group {gid}")
+    return await poller.until(found, f"the shards of group {gid}")
 
 
 def until_struck(cluster: Cluster, doom: Path) -> None:

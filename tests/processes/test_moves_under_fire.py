@@ -26,9 +26,9 @@ BALLAST_BYTES = 40_000
 @pytest.mark.release
 def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await put_ballast(cluster)
-            operator = Operator(cluster, eyes)
+            operator = Operator(cluster, poller)
 
             await load.wait_for_operations(80)
             await operator.ctl("move", "0", "2")
@@ -56,7 +56,7 @@ def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) 
             await load.wait_for_operations(80)
             await operator.settle()
 
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.finish()
             await check_ballast(cluster)
 
@@ -67,8 +67,8 @@ def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) 
 class Operator:
     """Changes configurations through the CLI, and waits for the migrations to finish."""
 
-    def __init__(self, cluster: Cluster, eyes: StatusPoller) -> None:
-        self._cluster, self._eyes = cluster, eyes
+    def __init__(self, cluster: Cluster, poller: StatusPoller) -> None:
+        self._cluster, self._poller = cluster, poller
         self._number = 1
         self._killed = ""
 
@@ -79,7 +79,7 @@ class Operator:
         assert ended.out == b"config %d\n" % self._number
 
     async def kill_leader_of(self, gid: int) -> None:
-        self._killed = await self._eyes.leader(gid)
+        self._killed = await self._poller.leader(gid)
         self._cluster.kill(self._killed)
 
     async def settle(self) -> None:
@@ -87,7 +87,7 @@ class Operator:
         if self._killed:
             await asyncio.to_thread(self._cluster.restart, self._killed)
             self._killed = ""
-        await self._eyes.until(
+        await self._poller.until(
             lambda seen: is_settled(seen, self._number), f"settled in config {self._number}", 40
         )
 

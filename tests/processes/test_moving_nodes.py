@@ -69,7 +69,7 @@ async def cli(cluster: Cluster, *words: str) -> ProgramResult:
     return await asyncio.to_thread(cluster.cli, *words)
 
 
-async def holds(eyes: StatusPoller, name: str, gids: list[int]) -> None:
+async def holds(poller: StatusPoller, name: str, gids: list[int]) -> None:
     """Wait until the node holds replicas of exactly these groups."""
 
     def so(seen: object) -> bool:
@@ -80,7 +80,7 @@ async def holds(eyes: StatusPoller, name: str, gids: list[int]) -> None:
             and [replica.gid for replica in status.replicas] == gids
         )
 
-    await eyes.until(so, f"{name} holds groups {gids}")
+    await poller.until(so, f"{name} holds groups {gids}")
 
 
 @pytest.mark.release
@@ -103,12 +103,12 @@ def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> 
             print(f"longest gap between answers meanwhile: {gap:.3f} s")
 
             # The new replica must be a voter: after another old node dies, the remaining two serve.
-            async with cluster.status_poller() as eyes:
-                await eyes.wait_caught_up()
+            async with cluster.status_poller() as poller:
+                await poller.wait_caught_up()
                 await asyncio.to_thread(cluster.kill, "n3")
                 await load.wait_for_operations(150)
                 await asyncio.to_thread(cluster.restart, "n3")
-                await eyes.wait_caught_up()
+                await poller.wait_caught_up()
             again = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert (again.status, again.err) == (0, "")
             assert again.out == b"nothing to do: n2 holds no replica of any group\n"
@@ -148,7 +148,7 @@ def test_interrupted_node_replacement_completes_when_retried(
     """The command is killed after each of its first steps, and the new node in between."""
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints, clients=3) as load:
             for seconds in (0.05, 0.12, 0.2, 0.3, 0.4):
                 words = ["ctl", "replace", "n2", "n4", "--timeout", f"{seconds}"]
                 ended = await cli(cluster, *words)
@@ -159,8 +159,8 @@ def test_interrupted_node_replacement_completes_when_retried(
                     await asyncio.to_thread(cluster.restart, "n4")
             ended = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert ended.status == 0, ended
-            await holds(eyes, "n2", [])
-            await holds(eyes, "n4", [0, 1, 2])
+            await holds(poller, "n2", [])
+            await holds(poller, "n4", [0, 1, 2])
             await load.wait_for_operations(50)
             await load.finish()
 
@@ -180,7 +180,7 @@ def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
 
     async def scenario(cluster: Cluster) -> list[float]:
         waits = []
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(150)
             for name in [*cluster.nodes, *cluster.nodes]:
                 asked = time.monotonic()
@@ -191,7 +191,7 @@ def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
                 assert status == 0, (name, status)
                 await load.wait_for_operations(60)
                 await asyncio.to_thread(cluster.restart, name)
-                await eyes.wait_caught_up()
+                await poller.wait_caught_up()
                 await load.wait_for_operations(60)
                 waits.append(longest_wait(load, asked))
                 handed = handed_over(cluster.nodes[name])
@@ -242,18 +242,18 @@ def test_node_removed_while_down_drops_its_data_on_restart(
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints, clients=3) as load:
             await load.wait_for_operations(50)
             cluster.kill("n2")
             ended = await cli(cluster, "ctl", "replace", "n2", "n4")
             assert ended.status == 0, ended
             for gid in (0, 1, 2):  # its former leaders would keep notifying it for 10 s
-                to = min({"n1", "n3", "n4"} - {await eyes.leader(gid)})
+                to = min({"n1", "n3", "n4"} - {await poller.leader(gid)})
                 ended = await cli(cluster, "ctl", "transfer", str(gid), to)
                 assert ended.status == 0, ended
-            terms = await leaders_terms(eyes)
+            terms = await leaders_terms(poller)
             await asyncio.to_thread(cluster.restart, "n2")
-            await holds(eyes, "n2", [])
+            await holds(poller, "n2", [])
             log = (cluster.nodes["n2"].data / "node.log").read_text()
             last = {int(gid): int(term) for gid, term in re.findall(GONE, log)}
             assert last.keys() == {0, 1, 2}, log[-2000:]
@@ -264,12 +264,12 @@ def test_node_removed_while_down_drops_its_data_on_restart(
             # Now empty, the node can replace another one under new replica IDs.
             ended = await cli(cluster, "ctl", "replace", "n1", "n2")
             assert ended.status == 0, ended
-            await holds(eyes, "n1", [])
-            await holds(eyes, "n2", [0, 1, 2])
+            await holds(poller, "n1", [])
+            await holds(poller, "n2", [0, 1, 2])
             await load.wait_for_operations(50)
             await load.finish()
 
-    async def leaders_terms(eyes: StatusPoller) -> list[int]:
+    async def leaders_terms(poller: StatusPoller) -> list[int]:
         def all_lead(seen: object) -> list[int]:
             found = [
                 max((r.term for _, r in replicas_in(seen, gid) if r.leads), default=0)  # type: ignore[arg-type]
@@ -277,7 +277,7 @@ def test_node_removed_while_down_drops_its_data_on_restart(
             ]
             return found if all(found) else []
 
-        return await eyes.until(all_lead, "every group led")
+        return await poller.until(all_lead, "every group led")
 
     with running(tmp_path, groups=2) as cluster:
         cluster.disable_rebalancing()
@@ -301,9 +301,9 @@ def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) ->
                 ended = await cli(cluster, "ctl", "replace", old, new)
                 assert ended.status == 0, ended
             await clerk.put("between", "1")
-            async with cluster.status_poller() as eyes:
+            async with cluster.status_poller() as poller:
                 for old in ("n1", "n2", "n3"):
-                    await holds(eyes, old, [])
+                    await holds(poller, old, [])
             for old in ("n1", "n2", "n3"):
                 cluster.kill(old)
             await clerk.put("after", "1", timeout=20)  # the clerk was given only the old nodes
@@ -339,7 +339,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
             ["add-replica", "1", "n5"],
             ["transfer", "2", "n1"],
         ]
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints, clients=3) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints, clients=3) as load:
             for turn in range(2):
                 ended = await asyncio.gather(
                     *(begun(cluster, "ctl", *wish, "--timeout", "20") for wish in wishes)
@@ -360,7 +360,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
                 }
                 return all(r and not r.outgoing and not r.learners for r in leads.values())
 
-            await eyes.until(is_settled, "no change under way")
+            await poller.until(is_settled, "no change under way")
             await load.finish()
 
     with running(tmp_path, groups=2) as cluster:

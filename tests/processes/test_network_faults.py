@@ -41,8 +41,8 @@ def play(
     """Run a scenario on a cluster with proxied links, and check the client history."""
 
     async def whole(cluster: Cluster) -> int:
-        async with through_proxies(cluster) as links, cluster.status_poller() as eyes:
-            await eyes.wait_caught_up(40)
+        async with through_proxies(cluster) as links, cluster.status_poller() as poller:
+            await poller.wait_caught_up(40)
             dense = operations > SHORT[1]
             load = Load(
                 cluster.endpoints,
@@ -53,9 +53,9 @@ def play(
             )
             async with load:
                 await load.wait_for_operations(operations, 60)
-                await scenario(cluster, eyes, links, load, cycles, operations)
+                await scenario(cluster, poller, links, load, cycles, operations)
                 links.reconnect()
-                await eyes.wait_caught_up(60)
+                await poller.wait_caught_up(60)
                 await load.wait_for_operations(operations, 90)
                 judged = await load.fill_history() if dense else len(load.history)
                 await load.finish()
@@ -66,21 +66,21 @@ def play(
 
 
 async def one_way(
-    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, poller: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(4) Block the leader's messages to its followers, and then theirs to the leader."""
     for cycle in range(cycles):
-        leader = await eyes.leader(1)
+        leader = await poller.leader(1)
         others = sorted(cluster.nodes.keys() - {leader})
         if cycle % 2 == 0:
             links.stall_one_way(leader, others)
         else:
             for other in others:
                 links.stall_one_way(other, [leader])
-        await eyes.leader(1, other_than=leader)
+        await poller.leader(1, other_than=leader)
         await load.wait_for_operations(operations, 90)
         links.reconnect()
-        await eyes.wait_caught_up(60)
+        await poller.wait_caught_up(60)
 
 
 @pytest.mark.release
@@ -92,22 +92,22 @@ def test_a_leader_that_is_cut_off_one_way_is_replaced(
 
 
 async def partial(
-    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, poller: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(5) Howard's five nodes: n1, n2 and n3 are connected, n4 reaches only n2, and n5 only n3."""
     for _ in range(cycles):
         links.keep_only(("n1", "n2"), ("n1", "n3"), ("n2", "n3"), ("n2", "n4"), ("n3", "n5"))
         await asyncio.sleep(3)
-        before = await load_leader(eyes)
+        before = await load_leader(poller)
         await load.wait_for_operations(operations, 90)
         await asyncio.sleep(2)
-        assert await load_leader(eyes) == before, "the leader must not change"
+        assert await load_leader(poller) == before, "the leader must not change"
         links.reconnect()
-        await eyes.wait_caught_up(60)
+        await poller.wait_caught_up(60)
 
 
-async def load_leader(eyes: StatusPoller) -> str:
-    return await eyes.leader(1)
+async def load_leader(poller: StatusPoller) -> str:
+    return await poller.leader(1)
 
 
 @pytest.mark.release
@@ -119,7 +119,7 @@ def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
 
 
 async def far_apart(
-    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, poller: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """(6) Add latency, stalls and resets.
 
@@ -148,7 +148,7 @@ def test_cluster_tolerates_slow_stalled_and_broken_links(
 
 
 async def noise(
-    cluster: Cluster, eyes: StatusPoller, links: Links, load: Load, cycles: int, operations: int
+    cluster: Cluster, poller: StatusPoller, links: Links, load: Load, cycles: int, operations: int
 ) -> None:
     """Inject garbage into new connections, limit links to 300 kB/s, then refuse connections."""
     every = list(links)

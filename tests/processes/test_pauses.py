@@ -25,15 +25,15 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, Load(cluster.endpoints) as load:
+        async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:
             await load.wait_for_operations(150)
-            old = await eyes.leader(1)
+            old = await poller.leader(1)
             reader = DirectReader(cluster, old, load.history)
             assert await reader.ask(KEYS[0]), "the leader must serve the read"
 
             cluster.pause(old)
             paused = time.monotonic()
-            await eyes.leader(1, other_than=old)
+            await poller.leader(1, other_than=old)
             while time.monotonic() < paused + PAUSE_SECONDS - 0.5:
                 await load.wait_for_operations(
                     50
@@ -51,7 +51,7 @@ def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write
             await reader.close()
             assert reader.asked > 50, "it must be queried as soon as it resumes"
 
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await load.wait_for_operations(100)
             await load.finish()  # also checks the old leader's responses
         assert gap < 4, f"{gap:.1f} s without service after the pause"

@@ -89,11 +89,11 @@ def metric(cluster: Cluster, name: str, family: str, label: str = "") -> float:
     return sum(map(float, re.findall(rf"^{family}{{.*(?:{label}).*}} (\S+)$", text, re.M)))
 
 
-async def depose(cluster: Cluster, eyes: StatusPoller, links: Links, search: Search) -> None:
+async def depose(cluster: Cluster, poller: StatusPoller, links: Links, search: Search) -> None:
     """Replace the leader in each of four ways."""
     for way in ("transfer", "pause", "partition", "refusal"):
         await search.progress()
-        leader = await eyes.leader(1)
+        leader = await poller.leader(1)
         others = sorted(cluster.nodes.keys() - {leader})
         if way == "transfer":
             done = await asyncio.to_thread(cluster.cli, "ctl", "transfer", "1", others[0])
@@ -106,11 +106,11 @@ async def depose(cluster: Cluster, eyes: StatusPoller, links: Links, search: Sea
             for other in others:
                 links[leader, other].refuse()
                 links[other, leader].refuse()
-        await eyes.leader(1, other_than=leader)
+        await poller.leader(1, other_than=leader)
         await search.progress()
         cluster.resume(leader)
         links.reconnect()
-        await eyes.wait_caught_up(60)
+        await poller.wait_caught_up(60)
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
@@ -129,8 +129,8 @@ def test_lease_clock_counts_the_time_suspended(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.patches  # `proxied_node.py` patches the node's connections
 def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with through_proxies(cluster) as links, cluster.status_poller() as eyes:
-            await eyes.wait_caught_up(40)
+        async with through_proxies(cluster) as links, cluster.status_poller() as poller:
+            await poller.wait_caught_up(40)
             search = Search(cluster)
             async with asyncio.TaskGroup() as clients:
                 tasks = [
@@ -138,7 +138,7 @@ def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) 
                     for work in (search.write(), *map(search.read, cluster.nodes))
                 ]
                 for _ in range(CYCLES):
-                    await depose(cluster, eyes, links, search)
+                    await depose(cluster, poller, links, search)
                 for task in tasks:
                     task.cancel()
             leased = [await asyncio.to_thread(metric, cluster, n, LEASED) for n in cluster.nodes]

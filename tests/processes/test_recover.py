@@ -31,8 +31,8 @@ KEYS = {b"key %d" % number: b"value %d" % number for number in range(200)}
 async def fill(cluster: Cluster) -> None:
     async with aio.connect(cluster.endpoints) as kv:
         await asyncio.gather(*(kv.put(key, value) for key, value in KEYS.items()))
-    async with cluster.status_poller() as eyes:
-        await eyes.wait_caught_up()
+    async with cluster.status_poller() as poller:
+        await poller.wait_caught_up()
 
 
 def lose(cluster: Cluster, *names: str) -> None:

@@ -102,8 +102,8 @@ class Writer:
 
 def kill_a_leader(cluster: Cluster, group: int) -> None:
     async def leader() -> str:
-        async with cluster.status_poller() as eyes:
-            return await eyes.leader(group)
+        async with cluster.status_poller() as poller:
+            return await poller.leader(group)
 
     cluster.kill(name := run(leader()))
     cluster.restart(name)

@@ -42,9 +42,9 @@ def test_no_job_is_lost_while_a_leader_is_killed(
     jobs = (sys.executable, "-m", "tests.support.redis_jobs")
 
     async def leader() -> str:
-        async with cluster.status_poller() as eyes:
-            await eyes.wait_caught_up()
-            return await eyes.leader(1 + len(name) // 4 % 2)
+        async with cluster.status_poller() as poller:
+            await poller.wait_caught_up()
+            return await poller.leader(1 + len(name) // 4 % 2)
 
     victim = run(leader())
     with ExitStack() as stack:

@@ -8,7 +8,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import shardkv
-from shardkv.errors import WrongLogin
+from shardkv.errors import InvalidCredentials
 from tests.support.processes import Cluster, environment
 from tests.support.versions import RELEASE_0_3, version_of
 
@@ -50,7 +50,7 @@ def test_a_password_file_with_a_bom_logs_in_whichever_version_stored_it(
                 kv.put(name, "here")
             assert ("byte order mark" in caplog.text) == is_legacy
             assert http_status(cluster, name, WITH_BOM[:-1]) == 200
-        with pytest.raises(WrongLogin):
+        with pytest.raises(InvalidCredentials):
             shardkv.connect(endpoints, user="early", password="\ufeffanother long password")
         assert cluster.cli("login", "early", stdin=PASSWORD.encode()).status == 1
 

@@ -23,10 +23,10 @@ def at_one_configuration(seen: Seen) -> bool:
     return found == [(1, SHARDS)] * 3
 
 
-async def restarted(cluster: Cluster, eyes: StatusPoller, name: str) -> None:
+async def restarted(cluster: Cluster, poller: StatusPoller, name: str) -> None:
     await asyncio.to_thread(cluster.restart, name)
-    await eyes.wait_caught_up()
-    await eyes.until(at_one_configuration, f"{name} at configuration 1, with all shards")
+    await poller.wait_caught_up()
+    await poller.until(at_one_configuration, f"{name} at configuration 1, with all shards")
 
 
 @pytest.mark.release
@@ -43,8 +43,8 @@ def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
     """
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
             for number in range(100):
                 await kv.put(f"k{number}", str(number))
             node = cluster.nodes["n2"]
@@ -63,7 +63,7 @@ def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
             assert f"set to 64, but {node.data} belongs to a cluster with {SHARDS} shards" in said
 
             settings.write_text(text.replace(f"shards: {SHARDS}\n", ""))
-            await restarted(cluster, eyes, "n2")
+            await restarted(cluster, poller, "n2")
             led = await asyncio.to_thread(cluster.cli, "ctl", "transfer", "1", "n2")
             assert led.status == 0, led
             for number in range(100):

@@ -15,7 +15,7 @@ from labrpc.errors import Refused, Unreachable
 from labrpc.grpc.tls import MEMBERS_UNKNOWN
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
-from shardkv.protocol.admin import STATUS, NodeStatus, Nothing, decode, encode
+from shardkv.protocol.admin import STATUS, Empty, NodeStatus, decode, encode
 from shardkv.settings.tls import TlsFiles
 from tests.support.certs import Authority, tls, variables
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for
@@ -171,12 +171,12 @@ def test_client_certificate_cannot_open_a_raft_channel(
         transport = GrpcTransport(cluster.cluster, name, tls=tls(client))
         try:
             body = await transport.call(
-                Address(cluster.nodes["n1"].client), STATUS, encode(Nothing()), timeout=10
+                Address(cluster.nodes["n1"].client), STATUS, encode(Empty()), timeout=10
             )
             assert decode(NodeStatus, body).node == "n1"
             with pytest.raises(Refused) as caught:
                 await transport.call(
-                    Address(cluster.nodes["n1"].peer), STATUS, encode(Nothing()), timeout=10
+                    Address(cluster.nodes["n1"].peer), STATUS, encode(Empty()), timeout=10
                 )
         except Unreachable as error:
             # Until the node has loaded the member list, it asks unknown peers to try again.

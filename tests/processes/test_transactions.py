@@ -16,13 +16,13 @@ from tests.support.versions import first_version
 
 
 async def restart_as(
-    cluster: Cluster, eyes: StatusPoller, name: str, program: tuple[str, ...] | None
+    cluster: Cluster, poller: StatusPoller, name: str, program: tuple[str, ...] | None
 ) -> None:
     """Stop a node gracefully and restart it as another version, or as the current one if None."""
     cluster.send(name, signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, name)
     await asyncio.to_thread(cluster.restart, name, program=program)
-    await eyes.wait_caught_up(60)
+    await poller.wait_caught_up(60)
 
 
 @contextmanager
@@ -54,10 +54,10 @@ def test_first_version_node_blocks_only_transactions_until_upgraded(
         assert await kv.get("visits") is None
 
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
             for name in ("n1", "n2"):
-                await restart_as(cluster, eyes, name, None)
+                await restart_as(cluster, poller, name, None)
             led = await asyncio.to_thread(cluster.cli, "ctl", "transfer", "1", "n1")
             assert led.status == 0, led
             await refused(kv, "n3 runs an older version")
@@ -66,7 +66,7 @@ def test_first_version_node_blocks_only_transactions_until_upgraded(
             await refused(kv, "older version")
 
             waiting = asyncio.ensure_future(kv.add("visits", 41, timeout=60.0))
-            await restart_as(cluster, eyes, "n3", None)
+            await restart_as(cluster, poller, "n3", None)
             upgraded = time.monotonic()
             assert await waiting == 41
             assert time.monotonic() - upgraded < 5.0

@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.datadir import node_secret
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.load import Load
@@ -251,7 +251,7 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
                     if is_open:
                         await stranger.put("live", step)
                     else:
-                        with pytest.raises(NotAllowed):
+                        with pytest.raises(PermissionDenied):
                             await stranger.get("live")
                 await load.wait_for_operations(100, 60)
                 await load.finish()

@@ -47,8 +47,8 @@ def verified(cluster: Cluster, status: int, *words: str) -> str:
 @pytest.mark.release
 def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
-        async with cluster.status_poller() as eyes, aio.connect(cluster.endpoints) as kv:
-            await eyes.wait_caught_up()
+        async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:
+            await poller.wait_caught_up()
             for number in range(60):
                 await kv.put(f"k{number}", "x" * 10_000)
             told = await asyncio.to_thread(verified, cluster, 0)
@@ -69,7 +69,7 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
             partly = await asyncio.to_thread(verified, cluster, 3, "1")
             assert "group 1: n2 not compared: the node is not responding" in partly
             await asyncio.to_thread(cluster.restart, "n2")
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
 
             told = await asyncio.to_thread(verified, cluster, 1)
             assert "group 1: n2 differs from n1, n3 at entry " in told
@@ -84,7 +84,7 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
                 assert program == "shardkv"
                 ended = await asyncio.to_thread(cluster.cli, *words)
                 assert ended.status == 0, ended
-            await eyes.wait_caught_up()
+            await poller.wait_caught_up()
             await asyncio.to_thread(
                 wait_for, lambda: cluster.cli("ctl", "verify").status == 0, "all alike"
             )

@@ -45,15 +45,15 @@ def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
             pause=0.002 if dense else 0.012,
             timeout=25.0,
         )
-        async with cluster.status_poller() as eyes, load:
+        async with cluster.status_poller() as poller, load:
             await load.wait_for_operations(100)
             for name in ("n1", "n2", "n3"):  # from n1's upgrade to n3's, the versions are mixed
-                await restart_as(cluster, eyes, name, NEXT)
+                await restart_as(cluster, poller, name, NEXT)
                 await load_for(load, seconds / 4)
-            await restart_as(cluster, eyes, "n1", None)  # and back
+            await restart_as(cluster, poller, "n1", None)  # and back
             await load_for(load, seconds / 4)
-            await refused_on_the_wire(cluster, eyes, load)
-            await refused_on_the_disk(cluster, eyes, load)
+            await refused_on_the_wire(cluster, poller, load)
+            await refused_on_the_disk(cluster, poller, load)
             await load.wait_for_operations(100)
             judged = await load.fill_history() if dense else len(load.history)
             await load.finish()
@@ -64,13 +64,13 @@ def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
 
 
 async def restart_as(
-    cluster: Cluster, eyes: StatusPoller, name: str, version: tuple[str, ...] | None
+    cluster: Cluster, poller: StatusPoller, name: str, version: tuple[str, ...] | None
 ) -> None:
     """Stop a node gracefully and restart it as another version, or as the current one if None."""
     cluster.send(name, signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, name)
     await asyncio.to_thread(cluster.restart, name, program=version)
-    await eyes.wait_caught_up(60)
+    await poller.wait_caught_up(60)
 
 
 async def load_for(load: Load, seconds: float) -> None:
@@ -80,7 +80,7 @@ async def load_for(load: Load, seconds: float) -> None:
         await load.wait_for_operations(100, 60)
 
 
-async def refused_on_the_wire(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+async def refused_on_the_wire(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
     """Check that nodes two versions apart reject each other, and that each names both versions.
 
     n1 runs the current version and n2 is two versions newer. n3 is in between and talks to both, so
@@ -96,10 +96,10 @@ async def refused_on_the_wire(cluster: Cluster, eyes: StatusPoller, load: Load) 
         wait_for, lambda: text in log_of(cluster, "n1"), f"a refusal of n2 in the log of n1: {text}"
     )
     await load.wait_for_operations(200, 60)
-    await restart_as(cluster, eyes, "n2", NEXT)
+    await restart_as(cluster, poller, "n2", NEXT)
 
 
-async def refused_on_the_disk(cluster: Cluster, eyes: StatusPoller, load: Load) -> None:
+async def refused_on_the_disk(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
     """Check that an older version leaves newer data alone, exits with 4 and names both versions."""
     cluster.send("n3", signal.SIGTERM)
     await asyncio.to_thread(cluster.wait_ended, "n3")
@@ -115,7 +115,7 @@ async def refused_on_the_disk(cluster: Cluster, eyes: StatusPoller, load: Load) 
     for slot, ours in zip(slots, kept, strict=True):
         slot.write_bytes(ours)
     await asyncio.to_thread(cluster.restart, "n3")
-    await eyes.wait_caught_up(60)
+    await poller.wait_caught_up(60)
 
 
 def of_the_next_format(promise: bytes) -> bytes:

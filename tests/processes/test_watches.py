@@ -112,7 +112,7 @@ def test_watch_works_over_typed_grpc(cluster: Cluster) -> None:
 def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> None:
     """Once writes stop, the watch's output must match the store's contents."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         told: dict[bytes, bytes | None] = {}
         async with shardkv.aio.connect(cluster.endpoints) as store:
             watch = await store.watch("kill/")
@@ -139,4 +139,4 @@ def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> No
                     await asyncio.sleep(0.05)
             listening.cancel()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

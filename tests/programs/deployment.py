@@ -32,8 +32,8 @@ def leader_of(cluster: Cluster, gid: int) -> str:
     """Return the name of the node that leads a group."""
 
     async def leader() -> str:
-        async with cluster.status_poller() as eyes:
-            return await eyes.leader(gid)
+        async with cluster.status_poller() as poller:
+            return await poller.leader(gid)
 
     return run(leader())
 

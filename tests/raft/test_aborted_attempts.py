@@ -40,7 +40,7 @@ class Steady(Random):
         return seq[0]
 
 
-class Story(Cluster):
+class Scenario(Cluster):
     """Three replicas on a reliable network, with an elected leader."""
 
     def __init__(self, *, disturbed: bool) -> None:
@@ -92,48 +92,48 @@ class Story(Cluster):
         return Cost(term, self.entries_sent, self.snapshots_sent)
 
 
-def catching_up(story: Story) -> Cost:
+def catching_up(scenario: Scenario) -> Cost:
     """A lagging follower needs entries. In an earlier attempt, it rejected some and accepted others
     before it was partitioned again."""
     for seconds in (0.11, 0.12, 0.13):
-        story.cut_off(story.follower)
-        story.write(20)
-        story.run(0.3)
-        story.cut.clear()
-        story.run(seconds)
-    story.cut_off(story.follower)
-    return story.attempt()
+        scenario.cut_off(scenario.follower)
+        scenario.write(20)
+        scenario.run(0.3)
+        scenario.cut.clear()
+        scenario.run(seconds)
+    scenario.cut_off(scenario.follower)
+    return scenario.attempt()
 
 
-def a_snapshot(story: Story) -> Cost:
+def a_snapshot(scenario: Scenario) -> Cost:
     """A snapshot is lost in transit, and a newer one replaces it."""
-    story.cut_off(story.follower)
-    story.write(20)
-    story.run(0.3)
-    story.compact_all()
-    story.cut.clear()
-    story.run(0.12)
-    story.cut_off(story.follower)
-    story.write(10)
-    story.run(0.3)
-    story.compact_all()
-    return story.attempt()
+    scenario.cut_off(scenario.follower)
+    scenario.write(20)
+    scenario.run(0.3)
+    scenario.compact_all()
+    scenario.cut.clear()
+    scenario.run(0.12)
+    scenario.cut_off(scenario.follower)
+    scenario.write(10)
+    scenario.run(0.3)
+    scenario.compact_all()
+    return scenario.attempt()
 
 
-def a_campaign(story: Story) -> Cost:
+def a_campaign(scenario: Scenario) -> Cost:
     """The leader is gone, and another replica has already campaigned without success."""
-    story.cut_off(story.follower, 3.0)
-    story.attempt()
-    story.cut_off(story.leader().id, 0.0)
-    return story.attempt(5.0, mended=False)
+    scenario.cut_off(scenario.follower, 3.0)
+    scenario.attempt()
+    scenario.cut_off(scenario.leader().id, 0.0)
+    return scenario.attempt(5.0, mended=False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tried", [catching_up, a_snapshot, a_campaign])
 def test_stale_messages_do_not_disturb_a_newer_attempt(
-    tried: Callable[[Story], Cost],
+    tried: Callable[[Scenario], Cost],
 ) -> None:
-    alone, disturbed = tried(Story(disturbed=False)), tried(Story(disturbed=True))
+    alone, disturbed = tried(Scenario(disturbed=False)), tried(Scenario(disturbed=True))
 
     assert any(alone), "the attempt did nothing"
     # The rejection of an old append can look like that of one in flight, which is then resent.

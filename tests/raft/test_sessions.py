@@ -18,10 +18,10 @@ from raft.host import sessions
 from raft.host.sessions import (
     RESULT_BYTES_MAX,
     Outcome,
-    Recorded,
+    RecordedResult,
+    SequenceCheck,
     SessionRowDamaged,
     SessionTable,
-    Verdict,
     digest,
 )
 from tests.support.memory_rows import MemoryRows
@@ -70,12 +70,12 @@ def test_retry_returns_the_recorded_result(rows: MemoryRows, table: SessionTable
     """RIFL, section 3: a retry returns the result of the first execution."""
     session = table.open(rows)
     assert session is not None
-    assert table.check(rows, session, 1, 1, PUT) is Verdict.FRESH
+    assert table.check(rows, session, 1, 1, PUT) is SequenceCheck.FRESH
 
     table.record(rows, session, 1, 1, PUT, b"version 1")
 
-    assert table.check(rows, session, 1, 1, PUT) == Recorded(b"version 1")
-    assert table.check(rows, session, 1, 1, OTHER) is Verdict.REUSED
+    assert table.check(rows, session, 1, 1, PUT) == RecordedResult(b"version 1")
+    assert table.check(rows, session, 1, 1, OTHER) is SequenceCheck.REUSED
 
 
 def opened(rows: MemoryRows, table: SessionTable, *seqs: int, floor: int = 1) -> int:
@@ -89,16 +89,20 @@ def opened(rows: MemoryRows, table: SessionTable, *seqs: int, floor: int = 1) ->
 @pytest.mark.parametrize(
     ("seq", "floor", "outcome"),
     [
-        pytest.param(0, 1, Verdict.STALE, id="sequences count from one"),
-        pytest.param(2, 1, Verdict.STALE, id="below the recorded floor, whatever the request says"),
-        pytest.param(3, 1, Recorded(b"3"), id="at the floor the answer is still there"),
-        pytest.param(4, 1, Verdict.FRESH, id="a gap: another was answered before it"),
-        pytest.param(5, 5, Recorded(b"5"), id="the request's own floor does not pass itself"),
-        pytest.param(5, 6, Verdict.STALE, id="the client says that it no longer waits for this"),
-        pytest.param(6, 1, Verdict.FRESH, id="the last one within the window"),
-        pytest.param(7, 1, Verdict.OVER_WINDOW, id="floor + window is the first one refused"),
-        pytest.param(7, 4, Verdict.FRESH, id="the request's floor moves the window with it"),
-        pytest.param(2**64 - 1, 1, Verdict.OVER_WINDOW, id="far beyond the window"),
+        pytest.param(0, 1, SequenceCheck.STALE, id="sequences count from one"),
+        pytest.param(
+            2, 1, SequenceCheck.STALE, id="below the recorded floor, whatever the request says"
+        ),
+        pytest.param(3, 1, RecordedResult(b"3"), id="at the floor the answer is still there"),
+        pytest.param(4, 1, SequenceCheck.FRESH, id="a gap: another was answered before it"),
+        pytest.param(5, 5, RecordedResult(b"5"), id="the request's own floor does not pass itself"),
+        pytest.param(
+            5, 6, SequenceCheck.STALE, id="the client says that it no longer waits for this"
+        ),
+        pytest.param(6, 1, SequenceCheck.FRESH, id="the last one within the window"),
+        pytest.param(7, 1, SequenceCheck.OVER_WINDOW, id="floor + window is the first one refused"),
+        pytest.param(7, 4, SequenceCheck.FRESH, id="the request's floor moves the window with it"),
+        pytest.param(2**64 - 1, 1, SequenceCheck.OVER_WINDOW, id="far beyond the window"),
     ],
 )
 def test_verdict_depends_on_floor_and_window(
@@ -118,7 +122,7 @@ def test_floor_never_decreases(rows: MemoryRows, table: SessionTable) -> None:
     table.record(rows, session, 6, 2, PUT, b"")
     table.acknowledge(rows, session, 1)
 
-    assert table.check(rows, session, 4, 1, PUT) is Verdict.STALE
+    assert table.check(rows, session, 4, 1, PUT) is SequenceCheck.STALE
 
 
 def test_a_repeated_command_may_raise_the_floor(rows: MemoryRows, table: SessionTable) -> None:
@@ -126,8 +130,8 @@ def test_a_repeated_command_may_raise_the_floor(rows: MemoryRows, table: Session
 
     table.acknowledge(rows, session, 3)
 
-    assert table.check(rows, session, 2, 1, PUT) is Verdict.STALE
-    assert table.check(rows, session, 3, 1, PUT) == Recorded(b"3")
+    assert table.check(rows, session, 2, 1, PUT) is SequenceCheck.STALE
+    assert table.check(rows, session, 3, 1, PUT) == RecordedResult(b"3")
 
 
 def test_huge_floor_jump_costs_no_more_than_the_window(
@@ -138,8 +142,8 @@ def test_huge_floor_jump_costs_no_more_than_the_window(
 
     table.record(rows, session, 2**63, 2**63, PUT, b"far")
 
-    assert table.check(rows, session, 2**63, 1, PUT) == Recorded(b"far")
-    assert table.check(rows, session, 3, 1, PUT) is Verdict.STALE
+    assert table.check(rows, session, 2**63, 1, PUT) == RecordedResult(b"far")
+    assert table.check(rows, session, 3, 1, PUT) is SequenceCheck.STALE
 
 
 @pytest.mark.parametrize(
@@ -156,7 +160,7 @@ def test_unknown_session_is_expired(rows: MemoryRows, table: SessionTable, sessi
     opened(rows, table, 1)
     table.drop(rows, 1)
 
-    assert table.check(rows, session, 2, 1, PUT) is Verdict.EXPIRED
+    assert table.check(rows, session, 2, 1, PUT) is SequenceCheck.EXPIRED
     assert not table.drop(rows, session)
 
 
@@ -194,8 +198,8 @@ def test_table_state_is_fully_stored_in_rows(rows: MemoryRows, table: SessionTab
         rows.put(key, row)
     table.clear_cache()
 
-    assert table.check(rows, session, 5, 4, PUT) == Recorded(b"there")
-    assert table.check(rows, session, 3, 1, PUT) is Verdict.STALE
+    assert table.check(rows, session, 5, 4, PUT) == RecordedResult(b"there")
+    assert table.check(rows, session, 3, 1, PUT) is SequenceCheck.STALE
     assert table.open(rows) == there.open(moved) == session + 1
 
 
@@ -204,7 +208,7 @@ def test_session_cache_is_bounded_and_matches_rows(rows: MemoryRows) -> None:
     table = SessionTable(PREFIX, sessions_max=3 * sessions._CACHED_MAX)
     numbers = [opened(rows, table) for _ in range(2 * sessions._CACHED_MAX)]
     for seq, session in enumerate([*numbers, *reversed(numbers)]):
-        if table.check(rows, session, 1 + seq // len(numbers), 1, PUT) is Verdict.FRESH:
+        if table.check(rows, session, 1 + seq // len(numbers), 1, PUT) is SequenceCheck.FRESH:
             table.record(rows, session, 1 + seq // len(numbers), 1, PUT, b"%d" % seq)
 
     anew = SessionTable(PREFIX)
@@ -219,7 +223,7 @@ def test_tables_with_different_prefixes_are_isolated(rows: MemoryRows) -> None:
     ours, theirs = SessionTable(b"a"), SessionTable(b"b")
     session = opened(rows, ours, 1)
 
-    assert theirs.check(rows, session, 1, 1, PUT) is Verdict.EXPIRED
+    assert theirs.check(rows, session, 1, 1, PUT) is SequenceCheck.EXPIRED
     assert theirs.count(rows) == 0
     assert list(theirs.scan_activity(rows)) == []
 
@@ -227,7 +231,7 @@ def test_tables_with_different_prefixes_are_isolated(rows: MemoryRows) -> None:
 def test_recorded_result_size_is_limited(rows: MemoryRows, table: SessionTable) -> None:
     session = opened(rows, table)
     table.record(rows, session, 1, 1, PUT, b"x" * RESULT_BYTES_MAX)
-    assert table.check(rows, session, 1, 1, PUT) == Recorded(b"x" * RESULT_BYTES_MAX)
+    assert table.check(rows, session, 1, 1, PUT) == RecordedResult(b"x" * RESULT_BYTES_MAX)
 
     with pytest.raises(AssertionError):
         table.record(rows, session, 2, 1, PUT, b"x" * (RESULT_BYTES_MAX + 1))
@@ -321,7 +325,7 @@ class Histories(RuleBasedStateMachine):
         outcome = self.table.check(self.rows, session, seq, floor, command)
         assert outcome == self.twin.check(self.twin_rows, session, seq, floor, command)
         assert outcome == self.expected(session, seq, floor, command)
-        if outcome is Verdict.FRESH and final:
+        if outcome is SequenceCheck.FRESH and final:
             assert (session, seq) not in self.applied, "applied twice"
             answer = b"answer %d" % len(self.applied)
             self.applied[session, seq] = (command, answer)
@@ -331,14 +335,14 @@ class Histories(RuleBasedStateMachine):
 
     def expected(self, session: int, seq: int, floor: int, command: bytes) -> Outcome:
         if session not in self.floors:
-            return Verdict.EXPIRED
+            return SequenceCheck.EXPIRED
         floor = max(floor, self.floors[session])
         if seq < floor:
-            return Verdict.STALE
+            return SequenceCheck.STALE
         if (session, seq) in self.applied:
             first, answer = self.applied[session, seq]
-            return Recorded(answer) if first == command else Verdict.REUSED
-        return Verdict.OVER_WINDOW if seq >= floor + self.window else Verdict.FRESH
+            return RecordedResult(answer) if first == command else SequenceCheck.REUSED
+        return SequenceCheck.OVER_WINDOW if seq >= floor + self.window else SequenceCheck.FRESH
 
     @rule(session=sessions, floor=st.integers(0, 12))
     def acknowledge(self, session: int, floor: int) -> None:

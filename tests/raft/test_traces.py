@@ -34,7 +34,7 @@ from tests.support.golden import check, replay
 TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
 
 
-class Story:
+class Scenario:
     """Replicas, links and disks, moved by one command at a time.
 
     group 1 2 3 [lab] [blank 4]   these voters; `blank` ones know no members yet
@@ -272,10 +272,10 @@ def test_trace_files_exist() -> None:
 
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
 def test_scenario_matches_golden_trace(path: Path) -> None:
-    check(path, Story().run)
+    check(path, Scenario().run)
 
 
 def test_changed_trace_output_is_detected() -> None:
     text = TRACES[0].read_text().replace("term=1", "term=9", 1)
 
-    assert replay(text, Story().run) != text
+    assert replay(text, Scenario().run) != text

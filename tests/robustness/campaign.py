@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from simulator.watchdog import Hung, run_with_watchdog
+from simulator.watchdog import RunHung, run_with_watchdog
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.generator import generate
 from tests.robustness.runner import Runner
@@ -73,10 +73,10 @@ def simulate(plan: Plan) -> Result:
     except Exception as error:  # A crash or a hang is a finding too.
         if not runners:
             raise
-        is_described = isinstance(error, Violation | Hung)
+        is_described = isinstance(error, Violation | RunHung)
         failure = str(error) if is_described else traceback.format_exc(limit=-8)
         failed = plan._replace(steps=plan.steps[: runners[0].position + 1])
-        return Result(failed, failure, hangs=isinstance(error, Hung))
+        return Result(failed, failure, hangs=isinstance(error, RunHung))
     return Result(plan, "", frozenset(runners[0].probes), calls=tuple(runners[0].calls.items()))
 
 

@@ -151,11 +151,11 @@ class RealDeployment:
 
     async def failover(self, key: str, how: str) -> None:
         _, gid = await self._place_of(key)
-        async with self._cluster.status_poller() as eyes:
-            leader = await eyes.leader(gid)
+        async with self._cluster.status_poller() as poller:
+            leader = await poller.leader(gid)
             await asyncio.to_thread(self._cluster.kill, leader)
             await asyncio.to_thread(self._cluster.restart, leader)
-            await eyes.wait_caught_up(60)
+            await poller.wait_caught_up(60)
 
     async def restart_gateway(self, via: str) -> None:
         def restart() -> None:

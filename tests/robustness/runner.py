@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from shardkv.client.clerk import Clerk
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
-from simulator.watchdog import Hung, task_stacks
+from simulator.watchdog import RunHung, task_stacks
 from tests.robustness import probes
 from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
@@ -101,7 +101,7 @@ class Runner:
         self.calls: Counter[str] = Counter()
 
     async def run(self, plan: Plan) -> None:
-        """Raise `Violation` at the first outcome that the model does not allow, or `Hung`."""
+        """Raise `Violation` at the first outcome that the model does not allow, or `RunHung`."""
         self._has_segments = "tiny_segments" in plan.features
         for step in plan.steps:
             if isinstance(step, Step) and _REPLACING_CLUSTER & {*_names(step.actions[0][1])}:
@@ -326,9 +326,11 @@ def _names(action: Call | Event) -> list[str]:
 
 
 async def _in_time(work: Awaitable[T]) -> T:
-    """Raise `Hung` if the work takes too long. `asyncio.timeout` would unwind the stacks first."""
+    """Raise `RunHung` if the work is too slow. `asyncio.timeout` would unwind the stacks first."""
     task = asyncio.ensure_future(work)
     await asyncio.wait([task], timeout=STEP_SECONDS_MAX)
     if not task.done():
-        raise Hung(f"the step hangs: still running after {STEP_SECONDS_MAX:g} s:\n{task_stacks()}")
+        raise RunHung(
+            f"the step hangs: still running after {STEP_SECONDS_MAX:g} s:\n{task_stacks()}"
+        )
     return task.result()

@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 
 from labrpc.errors import RpcError
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import process_context
 from labrpc.sim.network import HEALTHY
 from labrpc.transport import Address
@@ -27,7 +27,7 @@ from shardkv.client import import_export, range_delete
 from shardkv.client.clerk import Clerk
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes import files
-from shardkv.errors import NotLoggedIn
+from shardkv.errors import Unauthenticated
 from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.http import files as http_files
 from shardkv.migration import driver as migration_driver
@@ -156,7 +156,7 @@ class SimulatedDeployment:
     def _new_cluster(self) -> SimCluster:
         self._clusters += 1
         return SimCluster(
-            Chance(f"robustness/{self._plan.seed}/{self._clusters}"),
+            RngStreams(f"robustness/{self._plan.seed}/{self._clusters}"),
             nodes=3,
             groups=2,
             nshards=NSHARDS,
@@ -495,7 +495,7 @@ class _Gateway:
         self, credential: Credential
     ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         if (one := self._deployment.users.get(credential.name)) is None:
-            raise NotLoggedIn
+            raise Unauthenticated
 
         async def who(is_used: bool) -> Identity:
             return Identity(one.name, one.is_operator, one.reads, one.writes)

@@ -17,7 +17,7 @@ import pytest
 
 from tests.conftest import REAL
 from tests.scorecard.block_instrumentation import ROOT, Flags
-from tests.scorecard.forked import Played, play
+from tests.scorecard.forked import TrialResult, play
 
 TESTS: Final = ROOT / ".venv" / "block-coverage"
 QUICK: Final = ("-m", "not real and not release")
@@ -46,10 +46,10 @@ def reach(items: Sequence[pytest.Item]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         flags = Flags(patch)
         for keep, those in groupby(left, _kept):
-            played = [*play([*those], before=flags.take, ask=flags.take)]
-            keep.write_text("".join(json.dumps(one) + "\n" for one in played))
-            seconds, failed = sum(one.seconds for one in played), [*_failed(played)]
-            print(f"{seconds:6.1f} s {len(played):4} tests {keep.name}", *failed, flush=True)
+            results = [*play([*those], before=flags.take, ask=flags.take)]
+            keep.write_text("".join(json.dumps(one) + "\n" for one in results))
+            seconds, failed = sum(one.seconds for one in results), [*_failed(results)]
+            print(f"{seconds:6.1f} s {len(results):4} tests {keep.name}", *failed, flush=True)
 
 
 def _kept(item: pytest.Item) -> Path:
@@ -62,8 +62,8 @@ def _is_known(item: pytest.Item) -> bool:
     return keep.exists() and keep.stat().st_mtime > item.path.stat().st_mtime
 
 
-def _failed(played: Sequence[Played]) -> Iterator[str]:
-    return (f"\n    failed: {one.test}" for one in played if not one.passed)
+def _failed(results: Sequence[TrialResult]) -> Iterator[str]:
+    return (f"\n    failed: {one.test}" for one in results if not one.passed)
 
 
 def reached() -> Known:
@@ -72,8 +72,8 @@ def reached() -> Known:
     runs: dict[str, list[str]] = defaultdict(list)
     for file in TESTS.iterdir():
         for line in file.read_text().splitlines():
-            played = Played(*json.loads(line))
-            seconds[played.test] = played.seconds
-            for key in played.told if played.passed else ():
-                runs[key].append(played.test)
+            results = TrialResult(*json.loads(line))
+            seconds[results.test] = results.seconds
+            for key in results.told if results.passed else ():
+                runs[key].append(results.test)
     return Known(seconds, runs)

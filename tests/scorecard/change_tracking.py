@@ -53,7 +53,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
         "H25", "the version of an expired key is not tracked during a move",
         Edit(TTL_COMMANDS, "record_deleted_version(version, tracked)",
              "record_deleted_version(version, rows)"),
-        cases("Expire"),
+        cases("ExpireKeys"),
     ),
     (
         "H26", "a write is not tracked while another key is locked",

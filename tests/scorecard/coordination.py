@@ -17,7 +17,7 @@ from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
 from shardkv.client.recipes.locks import Claim
 from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Stage, WatchState
-from shardkv.protocol.commands import Expire
+from shardkv.protocol.commands import ExpireKeys
 from shardkv.server import key_expiry
 from shardkv.server.change_feed import ChangeFeed
 from shardkv.server.key_expiry import ShardClocks, SteadyClock
@@ -27,13 +27,13 @@ from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.transaction_table import PreparedWrite
 from shardkv.statemachine.ttl import TtlEntry, TtlTable
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.simulation import test_lock_runs as turns
 from tests.simulation import test_ttl as lives
-from tests.simulation import test_ttl_scenarios as stories
+from tests.simulation import test_ttl_scenarios as scenarios
 from tests.simulation import test_watch_runs as watches
 from tests.support.clerks import plain_txn
 
@@ -51,7 +51,7 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
     return trials
 
 
-def story(play: Any) -> Callable[[], Iterator[Trial]]:
+def scenario(play: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         yield Trial(f"script `{play.__name__}`", lambda: _quietly(lives.run_scenario, play))
 
@@ -171,7 +171,7 @@ def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
     """A key that ended gets the same version again."""
     expire = ttl_commands.expire
 
-    def broken(self: StoreMachine, held: HeldShard, command: Expire, rows: Rows) -> Answer:
+    def broken(self: StoreMachine, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(HeldShard, "record_deleted_version", lambda *_: None)
             return expire(self, held, command, rows)
@@ -282,7 +282,7 @@ def looks_and_then_writes(patch: pytest.MonkeyPatch) -> None:
 
     async def txn_with_home(
         self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
-    ) -> Done:
+    ) -> TxnResult:
         await plain_txn(self, checks[:1], (), timeout)
         return await plain_txn(self, checks[1:], writes, timeout)
 
@@ -296,27 +296,27 @@ def rows() -> list[Row]:
         Row("U01", "an overwritten key expires with its old TTL",
             lives.forgets_versions, ENDS, quiet),
         Row("U02", "a renewal does not carry the current time",
-            lives.silent_renewals, ENDS, story(lives.renews_late)),
+            lives.silent_renewals, ENDS, scenario(lives.renews_late)),
         Row("U03", "the log does not set a replica's clock back", lives.careless_anchors, ENDS,
-            story(lives.loses_its_leader)),
+            scenario(lives.loses_its_leader)),
         Row("U04", "a new leader proposes a time before its read barrier",
-            lives.tells_before_its_barrier, ENDS, story(lives.leads_before_it_knows)),
+            lives.tells_before_its_barrier, ENDS, scenario(lives.leads_before_it_knows)),
         Row("U05", "a clock jump is deducted from TTLs in full", a_jump_counts_whole, ENDS,
-            story(stories.a_machine_sleeps_for_an_hour)),
+            scenario(scenarios.a_machine_sleeps_for_an_hour)),
         Row("U06", "a returning shard reuses its old clock", comes_with_its_old_anchor, ENDS,
-            story(stories.a_shard_goes_and_comes_back)),
+            scenario(scenarios.a_shard_goes_and_comes_back)),
         Row("U07", "a leader's clock loses time on its own commands", clock_runs_late, ENDS,
-            story(stories.a_shard_hears_the_time_all_the_time)),
+            scenario(scenarios.a_shard_hears_the_time_all_the_time)),
         Row("U08", "a shortened TTL keeps its later expiry index entry",
-            shorter_ttl_keeps_the_later_place, ENDS, story(stories.a_key_gets_a_shorter_life)),
+            shorter_ttl_keeps_the_later_place, ENDS, scenario(scenarios.a_key_gets_a_shorter_life)),
         Row("U09", "a participant drops the TTL of its writes", part_forgets_the_ttl, ENDS,
-            story(stories.a_transaction_over_groups_gives_a_life)),
+            scenario(scenarios.a_transaction_over_groups_gives_a_life)),
         Row("U10", "a key expires while a transaction has it locked", ends_what_is_locked, ENDS,
-            story(stories.a_key_is_due_while_it_is_locked)),
+            scenario(scenarios.a_key_is_due_while_it_is_locked)),
         Row("U11", "the version of an expired key is reused", leaves_the_version_free, ENDS,
-            story(stories.a_key_ends_and_is_made_anew)),
+            scenario(scenarios.a_key_ends_and_is_made_anew)),
         Row("U12", "due keys are not found after a restart",
-            looks_for_nothing_after_a_restart, ENDS, story(stories.all_start_anew)),
+            looks_for_nothing_after_a_restart, ENDS, scenario(scenarios.all_start_anew)),
         Row("U13", "an overwritten key keeps its old expiry index entry", lives.files_twice, ENDS,
             quiet),
         Row("U14", "a write under a lock does not check the claim", turns.names_no_claim,
@@ -354,7 +354,7 @@ def rows() -> list[Row]:
             tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
                   "test_lock_released_by_another_thread_is_not_a_self_deadlock")),
         Row("U27", "a delayed participant's TTL starts before its write applies",
-            late_part_has_lived_meanwhile, ENDS, story(stories.a_part_is_written_late)),
+            late_part_has_lived_meanwhile, ENDS, scenario(scenarios.a_part_is_written_late)),
         Row("U19", "a watch lists keys before it gets its cursor",
             watches.lists_before_it_asks, ("K6",), told(26)),
         Row("U20", "a trimmed change buffer is treated as complete",

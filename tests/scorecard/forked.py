@@ -25,7 +25,7 @@ MORE_SECONDS: Final = 2.0
 READY: Final = "ready\n"
 
 
-class Played(NamedTuple):
+class TrialResult(NamedTuple):
     """A test that has come to its end."""
 
     test: str
@@ -42,7 +42,7 @@ def play(
     before: Callable[[], object] = lambda: None,
     ask: Callable[[], list[str]] = list,
     usual: Callable[[pytest.Item], float] = lambda item: 60.0,
-) -> Generator[Played, None, None]:
+) -> Generator[TrialResult, None, None]:
     """Play tests in a new process, and yield each as it ends, until the caller has enough.
 
     Args:
@@ -67,13 +67,13 @@ def play(
                     raise RuntimeError("what comes before the tests has failed")
                 for line in lines:
                     left.pop(0)
-                    yield Played(*json.loads(line))
+                    yield TrialResult(*json.loads(line))
         finally:
             os.killpg(child, signal.SIGKILL)
             os.waitpid(child, 0)
         if left:
             item = left.pop(0)
-            yield Played(item.nodeid, False, SLOWER * usual(item), [])
+            yield TrialResult(item.nodeid, False, SLOWER * usual(item), [])
 
 
 def _play_here(

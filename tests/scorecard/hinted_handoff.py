@@ -6,9 +6,9 @@ from tests.scorecard.trials import Row, cluster, tests
 KEEPER, WRITES = "shardkv.hinted_handoff.queue", "shardkv.hinted_handoff.writes"
 COPIES, VIEW = "shardkv.client.siblings", "shardkv.hinted_handoff.view"
 OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
-STORIES = "tests/simulation/test_hinted_handoff.py::test_"
+SCENARIOS = "tests/simulation/test_hinted_handoff.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"
-MERGING = STORIES + "conflict_keeps_siblings_and_merge_removes_only_seen_ones"
+MERGING = SCENARIOS + "conflict_keeps_siblings_and_merge_removes_only_seen_ones"
 PARTED = cluster(
     "hinted-handoff", "loss", "delay", "crash", "kill", "slow-disk", seeds=60, seconds=15.0
 )
@@ -29,10 +29,10 @@ def rows() -> list[Row]:
         Row("M04", "a write is reported as hinted before its sync",
             Edit(KEEPER, "        await self._persist(key, hints)\n",
                  "        self._persist(key, hints)\n"), ("test",),
-            tests(STORIES + "hinted_write_is_durable_before_it_is_acknowledged")),
+            tests(SCENARIOS + "hinted_write_is_durable_before_it_is_acknowledged")),
         Row("M05", "the next process delivers a write under a new ID",
             Edit(KEEPER, "elif hints.dedup_id is not None:", "elif False:"), ("test",),
-            tests(STORIES + "redelivered_hinted_write_is_deduplicated")),
+            tests(SCENARIOS + "redelivered_hinted_write_is_deduplicated")),
         Row("M06", "the first attempt of a write is unconditional",
             Edit("shardkv.client.engine.deliveries", "value, self.base, self.stamp))",
                  "value, self.persist_id and self.base, self.stamp))"), ("test",),
@@ -42,11 +42,11 @@ def rows() -> list[Row]:
                  "    if True:\n        return None\n"), ("W1", "W6"), PARTED),
         Row("M08", "an attempt continues after its caller has left",
             Edit(KEEPER, "self._deliveries.withdraw(attempt)  # it has no deadline", "pass  #"),
-            ("test",), tests(STORIES + "cancelled_write_is_not_delivered_later")),
+            ("test",), tests(SCENARIOS + "cancelled_write_is_not_delivered_later")),
         Row("M09", "a node that takes hinted writes flushes no sooner than any other",
             Edit(KEEPER, "self._replicas.flush_periodically,",
                 "self._track,"), ("test",),
-            tests(STORIES + "isolated_node_keeps_keys_and_hints_across_restart")),
+            tests(SCENARIOS + "isolated_node_keeps_keys_and_hints_across_restart")),
         Row("M10", "a merge deletes a sibling that has changed since it was read",
             Edit(COPIES, "checks.append(VersionCheck(copy.key, copy.version))", "pass"), ("test",),
             tests(MERGING)),
@@ -54,10 +54,10 @@ def rows() -> list[Row]:
             Edit(COPIES, " or original_of(copy.key) != key", ""), ("test",), tests(MERGING)),
         Row("M12", "a node forgets its own write before its replica has applied it",
             Edit(VIEW, "return found.or_newer(self._recent.get(key))", "return found"),
-            ("test",), tests(STORIES + "node_reads_its_recent_write_while_its_replica_lags")),
+            ("test",), tests(SCENARIOS + "node_reads_its_recent_write_while_its_replica_lags")),
         Row("M13", "a node remembers its own write of a key that was deleted since",
             Edit(VIEW, "found.or_newer(self._recent.get(key))", "self._recent.get(key, found)"),
-            ("test",), tests(STORIES + "node_sees_delete_of_key_that_it_wrote")),
+            ("test",), tests(SCENARIOS + "node_sees_delete_of_key_that_it_wrote")),
         Row("M14", "a hinted write conflicts with its own client's write on another node",
             Edit(MACHINE, "is_current and stamp.follows(last)", "False"), ("test",),
             tests(CONFLICTS + "a_clients_hinted_writes_on_two_nodes_arrive_in_either_order")),

@@ -13,7 +13,7 @@ FENCED = "cli/test_fenced_clerk.py::test_"
 _ROWS = (
     (
         "I01", "a range delete takes internal rows", BULK,
-        "statemachine.range_delete", "has_ttl) is not Verdict.USER:", "has_ttl) is None:",
+        "statemachine.range_delete", "has_ttl) is not RowKind.USER:", "has_ttl) is None:",
     ),
     (
         "I02", "a segment's name is taken as proof", BULK,
@@ -21,7 +21,7 @@ _ROWS = (
     ),
     (
         "I03", "a home without a checksum is taken for a user's key", BULK,
-        "protocol.internal_keys", "name) else Verdict.UNDECIDED", "name) else Verdict.USER",
+        "protocol.internal_keys", "name) else RowKind.UNDECIDED", "name) else RowKind.USER",
     ),
     (
         "I04", "a range delete takes the siblings of keys outside its range", BULK,
@@ -62,7 +62,7 @@ _ROWS = (
     ),
     (
         "I12", "a watch reports internal rows", KEYS + "a_watch_reports_what_a_listing_shows",
-        "client.change_feed", "if verdict is Verdict.USER:", "if verdict:",
+        "client.change_feed", "if verdict is RowKind.USER:", "if verdict:",
     ),
     (
         "I13", "a count includes internal rows", BULK,

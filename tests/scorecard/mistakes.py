@@ -29,7 +29,7 @@ import pytest
 from tests.scorecard.block_coverage import IN_PROCESS, QUICK, reach, reached
 from tests.scorecard.block_instrumentation import block_at, blocks
 from tests.scorecard.edits import replace_functions
-from tests.scorecard.forked import Played, found, play
+from tests.scorecard.forked import TrialResult, found, play
 
 _COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,
@@ -155,7 +155,7 @@ def _make(path: Path, mistake: Mistake) -> None:
     replace_functions(pytest.MonkeyPatch(), codes)
 
 
-def _is_noticed(trials: Generator[Played, None, None], seconds_max: float) -> bool:
+def _is_noticed(trials: Generator[TrialResult, None, None], seconds_max: float) -> bool:
     seconds = 0.0
     with closing(trials):
         for one in trials:

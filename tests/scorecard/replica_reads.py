@@ -139,7 +139,7 @@ def answers_confirm_every_group(patch: Patch) -> None:
 
 
 def rows() -> list[Row]:
-    stories = "tests/simulation/test_weaker_reads.py::"
+    scenarios = "tests/simulation/test_weaker_reads.py::"
     reads = ("R14", "C1", "C2", "C6", "C9")
     return [
         Row("J01", "a follower serves reads without querying its leader", read_on_a_follower, reads,
@@ -165,8 +165,8 @@ def rows() -> list[Row]:
             ("C9",), readers()),
         Row("J09", "a listing stops after the first page of each shard",
             pages_are_the_ends, ("test",),
-            tests(stories + "test_page_is_limited_to_1000_rows_or_1_mib")),
+            tests(scenarios + "test_page_is_limited_to_1000_rows_or_1_mib")),
         Row("H11", "a heartbeat response confirms every group of its sender",
             answers_confirm_every_group, ("test", "R14"),
-            tests(stories + "test_heartbeat_reply_for_one_group_confirms_no_other")),
+            tests(scenarios + "test_heartbeat_reply_for_one_group_confirms_no_other")),
     ]  # fmt: skip

@@ -68,8 +68,8 @@ def judge(row: Row) -> Line:
     return _line(row, tries, "not caught")
 
 
-def played(id_: str) -> Line:
-    """The line of a row, also if it could not be played."""
+def run_row(id_: str) -> Line:
+    """The line of a row, also if it could not be run."""
     logging.disable(logging.CRITICAL)
     row = next(row for row in rows() if row.id == id_)
     try:
@@ -79,10 +79,10 @@ def played(id_: str) -> Line:
         return _line(row, 0, f"not tried: {error!r}")
 
 
-def played_alone(id_: str) -> Line:
+def run_row_alone(id_: str) -> Line:
     """The same, in a process in which nothing was broken before."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(played, id_).result()
+        return process.submit(run_row, id_).result()
 
 
 def _where(trial: Trial, error: BaseException) -> str:
@@ -153,15 +153,15 @@ def wrong_canary() -> Line:
 def harmless_canary() -> Line:
     """The same code under other names: no run may fail."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in consensus.TABLE}
-    played, failed = 0, []
+    run_row, failed = 0, []
     for guard in kinds.values():
         for trial in _some(chaos(guard)(), 2):
-            played += 1
+            run_row += 1
             error = _broken(rename_a_local, trial)
             failed += [f"{trial.name}: {error}"] if error is not None else []
     told = f"failed: {failed[0]}" if failed else "no run failed, as expected"
     return Line(
-        "canary", "a local variable is renamed; no run may fail", played,
+        "canary", "a local variable is renamed; no run may fail", run_row,
         f"{told}; caught by nothing" if not failed else told, not failed,
     )  # fmt: skip
 
@@ -244,11 +244,11 @@ def main() -> int:
             tell(Line(id_, "", 0, "not tried", False))
         elif time.monotonic() - began > chosen.minutes * 60:
             tell(Line(id_, table[id_].what, 0, "not tried: out of time", False))
-        elif (line := played(id_)).good:
+        elif (line := run_row(id_)).good:
             tell(line)
         else:
             first_tries.append(line)
-            tell(played_alone(id_))
+            tell(run_row_alone(id_))
     for line in first_tries:
         print(f"at the first try: {line}")
     for line in lines:

@@ -49,7 +49,7 @@ MEMBERS = ("members", "isolate", "slow disk", "crash")
 
 
 def script(play: Callable[..., None], *arguments: Any) -> Callable[[], Iterator[Trial]]:
-    """One story. Its assertions begin with the invariant that is broken."""
+    """One scenario. Its assertions begin with the invariant that is broken."""
 
     def trials() -> Iterator[Trial]:
         name = play.__name__.removeprefix("test_")
@@ -58,7 +58,7 @@ def script(play: Callable[..., None], *arguments: Any) -> Callable[[], Iterator[
     return trials
 
 
-# Stories
+# Scenarios
 
 
 def a_candidate_that_cannot_win() -> None:
@@ -177,7 +177,7 @@ def an_old_log_is_put_back() -> None:
         victim.drive.roll_back("log", image)
         victim.power_up()
         await asyncio.sleep(0.5)
-        refused = [story for story in world.oracle.violations if "DataUnusable" in story]
+        refused = [scenario for scenario in world.oracle.violations if "DataUnusable" in scenario]
         world.oracle.violations = [s for s in world.oracle.violations if s not in refused]
         world.oracle.must(bool(refused), "R18", "a log without what was acknowledged was taken")
         world.oracle.check()

@@ -139,7 +139,7 @@ def hold_requests(patch: Patch) -> None:
 
     def broken(self: StoreMachine, *args: Any, **limits: Any) -> Any:
         busy = any(record.phase is Phase.ARRIVING for _, record in self.migrating)
-        return Answer(Code.OUT_OF_STEP) if busy else pull(self, *args, **limits)
+        return Answer(Code.TRANSFER_MISMATCH) if busy else pull(self, *args, **limits)
 
     patch.setattr(StoreMachine, "pull", broken)
 
@@ -147,7 +147,7 @@ def hold_requests(patch: Patch) -> None:
 def change_rows_for_ever(patch: Patch) -> None:
     """No bound, so a copy of a shard that is written fast never begins again, nor ends."""
     patch.setattr(migration, "CHANGES_MAX", 10**9)
-    patch.setattr(transitions, "freeze", lambda record, step: transitions.OUT_OF_STEP)
+    patch.setattr(transitions, "freeze", lambda record, step: transitions.TRANSFER_MISMATCH)
 
 
 def staging_kept_by_a_restart(patch: Patch) -> None:

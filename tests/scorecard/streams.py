@@ -52,7 +52,7 @@ _ROWS = (
     (
         "Z06", "an export takes an expired token for a missing permission on the siblings",
         _cut("cli export-expiry"),
-        Edit("shardkv.cli.siblings", " or isinstance(refusal, NotLoggedIn)", ""),
+        Edit("shardkv.cli.siblings", " or isinstance(refusal, Unauthenticated)", ""),
     ),
     (
         "Z07", "a listing succeeds with some of the siblings after its user lost permission",
@@ -62,7 +62,7 @@ _ROWS = (
     (
         "Z08", "a plain export stops counting the siblings that it omits when its token expires",
         _cut("aio export_file-expiry"),
-        Edit("shardkv.client.import_export", "except NotLoggedIn:", "except ():"),
+        Edit("shardkv.client.import_export", "except Unauthenticated:", "except ():"),
     ),
     (
         "Z09", "a failed read of a file moves the position",

@@ -106,7 +106,7 @@ def test_harmless_canary_passes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("id_", ["A01", "B13", "C18", "G14", "H08"])
 def test_a_row_is_caught(id_: str) -> None:
-    """Seeds of a group, a script of a group, two stories, and the model of hand-overs."""
+    """Seeds of a group, a script of a group, two scenarios, and the model of hand-overs."""
     line = run.judge(TABLE[id_])
 
     assert line.good, line

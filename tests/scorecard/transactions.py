@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raft.host.sessions import SessionTable, Verdict
+from raft.host.sessions import SequenceCheck, SessionTable
 from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.client.txn import coordinator, snapshots
@@ -30,11 +30,11 @@ from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Mutation,
-    Part,
+    Participant,
     Prepare,
-    Settle,
+    ResolveOutcome,
     TransactionId,
 )
 from shardkv.server.abandoned_transactions import TransactionResolver
@@ -43,7 +43,7 @@ from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, TransactionTable
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
 from tests.scorecard.trials import Row, Trial, _quietly, tests
@@ -72,7 +72,7 @@ def settle_records_nothing(patch: pytest.MonkeyPatch) -> None:
     """It says that nothing was done, and a late commit does it."""
     settle = two_phase_commit.settle
 
-    def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Rows) -> Answer:
+    def broken(self: StoreMachine, home: HeldShard, command: ResolveOutcome, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(SessionTable, "record", lambda *_: None)
             return settle(self, home, command, rows)
@@ -84,7 +84,7 @@ def settle_knows_sessions_alone(patch: pytest.MonkeyPatch) -> None:
     """Not the outcomes: once the client has its answer nobody else hears of it."""
     settle = two_phase_commit.settle
 
-    def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Rows) -> Answer:
+    def broken(self: StoreMachine, home: HeldShard, command: ResolveOutcome, rows: Rows) -> Answer:
         known = home.txns.commit_records
         home.txns.commit_records = {}
         answer = settle(self, home, command, rows)
@@ -98,7 +98,7 @@ def taken_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
     record = execution.record_result
 
     def broken(held: HeldShard, command: Any, digest: bytes, answer: Answer, rows: Rows) -> None:
-        if not (isinstance(command, Commit) and answer.code is Code.TAKEN):
+        if not (isinstance(command, Commit) and answer.code is Code.LOCK_CONFLICT):
             record(held, command, digest, answer, rows)
 
     patch.setattr(execution, "record_result", broken)
@@ -145,7 +145,7 @@ def prepared_without_a_number(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(SessionTable, "check", lambda *_: Verdict.FRESH)
+            inner.setattr(SessionTable, "check", lambda *_: SequenceCheck.FRESH)
             inner.setattr(SessionTable, "record", lambda *_: None)
             return prepare(self, held, command, rows)
 
@@ -205,7 +205,7 @@ def refusals_leave_versions(patch: pytest.MonkeyPatch) -> None:
     """Of a refused transaction only the home's highest version is put back in memory."""
     transact = transactions.transact
 
-    def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
+    def broken(self: StoreMachine, parts: tuple[Participant, ...], rows: Rows) -> Answer:
         answer = transact(self, parts, rows)
         if answer.code is Code.VERSION_MISMATCH and len(parts) > 1:
             self.shards[parts[-1].shard].highest += 1
@@ -279,7 +279,7 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
                 return end.value
             reply = yield step
             if isinstance(step, Decide) and reply is None:
-                reply = Answer(Code.TAKEN)
+                reply = Answer(Code.LOCK_CONFLICT)
             elif isinstance(step, QueryOutcome):
                 reply = Answer(Code.OK, (0,))
 
@@ -292,12 +292,12 @@ def a_new_plan_under_the_same_number(patch: pytest.MonkeyPatch) -> None:
 
     def broken(
         self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: WriteResults
-    ) -> Generator[Any, Any, Done | Any]:
+    ) -> Generator[Any, Any, TxnResult | Any]:
         if len(here) > 1:
             parts = tuple([share.part for share in here])
             others = tuple(sorted([share.part.shard for share in away]))
             reply = yield Decide(number, parts, others, 3.0)
-            if isinstance(reply, Answer) and reply.code is Code.ELSEWHERE:
+            if isinstance(reply, Answer) and reply.code is Code.SHARD_NOT_LOCAL:
                 more = here[1:]
                 told = yield PrepareAll(number, tuple([share.part for share in more]), 3.0)
                 if all(isinstance(one, Answer) and one.code is Code.OK for one in told):
@@ -313,7 +313,7 @@ def a_resolver_guesses(patch: pytest.MonkeyPatch) -> None:
     def broken(
         self: model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
     ) -> model.Asking:
-        (said,) = yield from model.asked([Settle(*id_, home_floor)], 1)
+        (said,) = yield from model.asked([ResolveOutcome(*id_, home_floor)], 1)
         yield from model.asked([Finish(shard, id_, said == Answer(Code.OK, (1,)))], 4)
 
     patch.setattr(model.Fair, "resolve", broken)
@@ -325,8 +325,8 @@ def gone_is_taken_for_done(patch: pytest.MonkeyPatch) -> None:
     def broken(
         self: model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
     ) -> model.Asking:
-        (said,) = yield from model.asked([Settle(*id_, home_floor)], 4)
-        if said.code in (Code.OK, Code.GONE):
+        (said,) = yield from model.asked([ResolveOutcome(*id_, home_floor)], 4)
+        if said.code in (Code.OK, Code.TRANSACTION_NOT_FOUND):
             yield from model.asked([Finish(shard, id_, said != Answer(Code.OK, (0,)))], 4)
 
     patch.setattr(model.Fair, "resolve", broken)
@@ -337,7 +337,7 @@ def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: model.Client, checks: Any, writes: Any) -> Generator[Any, Any, Any]:
         if not writes:
-            return Done((), ())
+            return TxnResult((), ())
         return (yield from coordinate(self, checks, writes))
 
     patch.setattr(model.Client, "coordinate", broken)
@@ -392,7 +392,7 @@ def leader_forgets_what_nobody_has_heard(patch: pytest.MonkeyPatch) -> None:
     ) -> None:
         for shard in others:
             await self._send(Finish(shard, id_, True))
-        await self._send(Forget(id_.home, (id_,)))
+        await self._send(ForgetOutcomes(id_.home, (id_,)))
 
     patch.setattr(TransactionResolver, "_finish_participants", broken)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pytest
 
 from labrpc.sim.loop import SimulationError, Unhandled
-from simulator.scenario import Played, ScenarioConfig, broken_invariant
+from simulator.scenario import RunFailed, ScenarioConfig, broken_invariant
 from simulator.scenario import play as play_cluster
 from tests.raft import test_safeguards as consensus
 from tests.shardkv.migration import test_migration_model as migration
@@ -38,7 +38,7 @@ class Row:
     Args:
         breaks: Takes it away, from outside.
         caught_by: The invariants that may be the first to be broken; "test" for a named test.
-        trials: Played one after the other until one fails.
+        trials: Run one after the other until one fails.
     """
 
     id: str
@@ -58,7 +58,7 @@ def told_by(error: BaseException) -> tuple[str, ...]:
     """The names of the invariants that a trial's error is about."""
     if isinstance(error, TestFailed):
         return ("test",)
-    if isinstance(error, Played):
+    if isinstance(error, RunFailed):
         return (error.invariant,)
     if isinstance(error, Unhandled) and (known := broken_invariant(error)) != NAMELESS:
         return (known,)

@@ -10,7 +10,6 @@ from raft.errors import StopReplica
 from raft.types import GroupId, Index, NodeId
 from shardctrler.codec import BadConfig, decode_config, decode_view, encode_config, encode_view
 from shardctrler.commands import (
-    Adopt,
     Change,
     CloseSession,
     Code,
@@ -24,6 +23,7 @@ from shardctrler.commands import (
     OpenSession,
     RegisterNode,
     Request,
+    RestoreConfig,
     SetAccess,
     UpdateMembers,
     decode_command,
@@ -471,7 +471,9 @@ def test_user_table_persists_and_its_version_never_decreases(controller: Control
 
     assert controller.restarted().access == Access(first, b"one")
     assert controller.ask(SetAccess(0, b"two")) == CommandResult(Code.ACCESS_CHANGED, (first,))
-    controller.ask(Adopt(controller.machine.view))  # as `ctl recover` does: entries may be lost
+    controller.ask(
+        RestoreConfig(controller.machine.view)
+    )  # as `ctl recover` does: entries may be lost
     assert controller.ask(SetAccess(first, b"two")).details[0] > first + VERSIONS_SKIPPED
 
 

@@ -12,12 +12,12 @@ from labrpc.sim.loop import run
 from raft.disk.overlay import Overlay
 from raft.types import NodeId
 from shardctrler.commands import (
-    Adopt,
     Change,
     ForgetNode,
     OpenSession,
     RegisterNode,
     Request,
+    RestoreConfig,
     encode_command,
 )
 from shardctrler.machine import rewrite_restored_rows
@@ -52,7 +52,9 @@ def controller() -> Controller:
     return made
 
 
-def setting(controller: Controller, *, migrated: bool = False, **states: NodeState) -> Adopt:
+def setting(
+    controller: Controller, *, migrated: bool = False, **states: NodeState
+) -> RestoreConfig:
     command = set_states_command(controller.machine.view, states, migrated=migrated)
     assert command is not None
     return command

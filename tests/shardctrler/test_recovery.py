@@ -13,7 +13,6 @@ from shardctrler.codec import decode_config, encode_config
 from shardctrler.commands import (
     NO_UUID,
     Abandon,
-    Adopt,
     Change,
     Code,
     CommandResult,
@@ -25,6 +24,7 @@ from shardctrler.commands import (
     Recover,
     RegisterNode,
     Request,
+    RestoreConfig,
     UpdateMembers,
     decode_command,
     encode_command,
@@ -245,7 +245,7 @@ def test_survivor_adopts_missing_configs_one_by_one() -> None:
     assert known.config.number == 3 and survivor.machine.view.config.number == 1
 
     for number in (2, 3):
-        page = Adopt(View(was.machine.config(number), known.directory))
+        page = RestoreConfig(View(was.machine.config(number), known.directory))
         assert survivor.ask(page) == ok(number)
         assert survivor.ask(page) == ok(number), "a repeated request must succeed"
 
@@ -268,7 +268,7 @@ def test_survivor_adopts_the_directory_even_with_current_configs() -> None:
     was, survivor = behind(RegisterNode(NodeId("n9"), NodeAddresses("a", "b")))
     known = was.machine.view
 
-    assert survivor.ask(Adopt(known)) == ok(1)
+    assert survivor.ask(RestoreConfig(known)) == ok(1)
 
     assert survivor.machine.view.directory.nodes == known.directory.nodes
     assert survivor.machine.view.directory.version > known.directory.version
@@ -280,7 +280,7 @@ def test_adopt_keeps_nodes_known_only_to_the_survivor() -> None:
     own = RegisterNode(NodeId("n8"), NodeAddresses("c", "d"))
     assert survivor.ask(own).code is Code.OK
 
-    assert survivor.ask(Adopt(was.machine.view)) == ok(1)
+    assert survivor.ask(RestoreConfig(was.machine.view)) == ok(1)
 
     assert NodeId("n8") in survivor.machine.view.directory.nodes
 
@@ -289,7 +289,7 @@ def test_session_ids_are_not_reused_after_adopt() -> None:
     was, survivor = behind()
     given = was.apply_entry(OpenSession()).details[0]
 
-    assert survivor.ask(Adopt(was.machine.view)) == ok(1)
+    assert survivor.ask(RestoreConfig(was.machine.view)) == ok(1)
 
     assert survivor.apply_entry(OpenSession()).details[0] > given + 1000
 
@@ -299,7 +299,7 @@ def test_a_configuration_of_another_history_is_refused() -> None:
     directory = was.machine.view.directory
 
     def adopt(number: int) -> CommandResult:
-        return survivor.ask(Adopt(View(was.machine.config(number), directory)))
+        return survivor.ask(RestoreConfig(View(was.machine.config(number), directory)))
 
     assert adopt(3) == CommandResult(Code.CONFIG_CHANGED, (1,)), (
         "the previous configuration is missing"
@@ -320,7 +320,7 @@ def test_adopt_keeps_groups_missing_from_the_newer_directory() -> None:
     mine = survivor.machine.view.directory
     bare = Directory(mine.version + 5, {G1: mine.groups[G1]}, mine.nodes)
 
-    assert survivor.ask(Adopt(View(was.machine.config(2), bare))) == ok(2)
+    assert survivor.ask(RestoreConfig(View(was.machine.config(2), bare))) == ok(2)
 
     groups = survivor.machine.view.directory.groups
     assert (groups[G1], groups[G2]) == (mine.groups[G1], GroupRecord(uuid(2), 7, (HERE,)))
@@ -335,12 +335,12 @@ def test_adopting_a_config_with_another_shard_count_is_rejected() -> None:
     newest, directory = was.machine.view
     fewer = replace(newest, shards=newest.shards[:-1], previous=newest.previous[:-1])
 
-    assert survivor.ask(Adopt(View(fewer, directory))) == CommandResult(Code.BAD_COMMAND)
+    assert survivor.ask(RestoreConfig(View(fewer, directory))) == CommandResult(Code.BAD_COMMAND)
 
 
 def test_adopt_command_round_trips() -> None:
     was, _ = behind(Join((group(3),)), Leave((G3,)))
-    request = Request(1, 2, 2, Adopt(was.machine.view))
+    request = Request(1, 2, 2, RestoreConfig(was.machine.view))
 
     assert decode_command(encode_command(request)) == request
 

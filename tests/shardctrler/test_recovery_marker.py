@@ -5,7 +5,7 @@ A replication factor record must not be mistaken for the marker.
 
 import pytest
 
-from shardctrler.commands import Adopt
+from shardctrler.commands import RestoreConfig
 from shardctrler.machine import rewrite_restored_rows
 from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
 from shardctrler.replication_factor import (
@@ -34,7 +34,7 @@ def test_unrecovered_controller_needs_no_recovery_marker(controller: Controller)
 
 
 def test_recovery_by_an_older_release_is_detected_by_version(controller: Controller) -> None:
-    controller.ask(Adopt(controller.machine.view))
+    controller.ask(RestoreConfig(controller.machine.view))
 
     assert has_recovery_marker(directory(controller), 1)
     assert not has_recovery_marker(directory(controller), 2)
@@ -52,7 +52,7 @@ def test_replication_factor_change_is_not_a_recovery_marker(controller: Controll
 def test_marker_survives_replication_factor_changes_and_restart(controller: Controller) -> None:
     controller.ask(set_replication_factors_command(controller.machine.view, ReplicationFactors(3)))
     config, known = controller.machine.view
-    controller.ask(Adopt(View(config, with_recovery_marker(known, 1))))
+    controller.ask(RestoreConfig(View(config, with_recovery_marker(known, 1))))
     controller.ask(
         set_replication_factors_command(controller.machine.view, ReplicationFactors(5, {2: 1}))
     )

@@ -28,10 +28,22 @@ SHARD, GROUP = ShardId(5), GroupId(2)
         (Answer(Code.SESSIONS_FULL, (9,)), errors.Overloaded, "9 open sessions", True, False),
         (Answer(Code.WRONG_GROUP, (7,)), errors.WrongGroup, "shard 5 in config 7", True, True),
         (Answer(Code.NOT_READY, (7, 1)), errors.ShardNotReady, "from group 1 to", True, False),
-        (Answer(Code.OLD, (7,)), errors.StepRefused, r"OLD \(7,\)", False, False),
-        (Answer(Code.NOT_NEXT, (7,)), errors.StepRefused, "NOT_NEXT", False, False),
-        (Answer(Code.UNSETTLED, (7,)), errors.StepRefused, "UNSETTLED", False, False),
-        (Answer(Code.OUT_OF_STEP), errors.StepRefused, "OUT_OF_STEP", False, False),
+        (Answer(Code.STALE_CONFIG, (7,)), errors.StepRefused, r"STALE_CONFIG \(7,\)", False, False),
+        (
+            Answer(Code.CONFIG_OUT_OF_ORDER, (7,)),
+            errors.StepRefused,
+            "CONFIG_OUT_OF_ORDER",
+            False,
+            False,
+        ),
+        (
+            Answer(Code.MIGRATION_IN_PROGRESS, (7,)),
+            errors.StepRefused,
+            "MIGRATION_IN_PROGRESS",
+            False,
+            False,
+        ),
+        (Answer(Code.TRANSFER_MISMATCH), errors.StepRefused, "TRANSFER_MISMATCH", False, False),
         (Answer(Code.BAD_COMMAND), errors.BadCommand, "group 2", False, False),
     ],
 )
@@ -61,7 +73,12 @@ def test_errors_survive_pickling(code: Code) -> None:
 
 def test_operation_errors_are_exported_and_documented() -> None:
     """A program must be able to import every error that it may have to catch."""
-    refusals = [Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NAME_REUSED, Code.NAMES_FULL]
+    refusals = [
+        Code.VERSION_MISMATCH,
+        Code.VALUE_TOO_LONG,
+        Code.IDEMPOTENCY_KEY_REUSED,
+        Code.TOO_MANY_IDEMPOTENCY_KEYS,
+    ]
     answers = [error_of(Answer(code, (7,)), shard=SHARD, group=GROUP) for code in refusals]
     guide = (Path(__file__).parents[2] / "docs/python.md").read_text()
 
@@ -95,26 +112,26 @@ def test_codes_keep_their_numbers() -> None:
         "OK": 0,
         "VERSION_MISMATCH": 1,
         "VALUE_TOO_LONG": 2,
-        "NAME_REUSED": 3,
+        "IDEMPOTENCY_KEY_REUSED": 3,
         "CHECK_FAILED": 4,
         "NOT_A_NUMBER": 5,
-        "TAKEN": 6,
-        "SETTLED": 7,
+        "LOCK_CONFLICT": 6,
+        "ABORTED": 7,
         "SUPERSEDED": 8,
         "SESSION_EXPIRED": 10,
         "SEQUENCE_STALE": 11,
         "SEQUENCE_OVER_WINDOW": 12,
         "SEQUENCE_REUSED": 13,
         "SESSIONS_FULL": 14,
-        "NAMES_FULL": 15,
+        "TOO_MANY_IDEMPOTENCY_KEYS": 15,
         "WRONG_GROUP": 20,
         "NOT_READY": 21,
-        "ELSEWHERE": 23,
-        "GONE": 24,
-        "TOO_EARLY": 25,
-        "OLD": 30,
-        "NOT_NEXT": 31,
-        "UNSETTLED": 32,
-        "OUT_OF_STEP": 33,
+        "SHARD_NOT_LOCAL": 23,
+        "TRANSACTION_NOT_FOUND": 24,
+        "FEATURE_LEVEL_TOO_LOW": 25,
+        "STALE_CONFIG": 30,
+        "CONFIG_OUT_OF_ORDER": 31,
+        "MIGRATION_IN_PROGRESS": 32,
+        "TRANSFER_MISMATCH": 33,
         "BAD_COMMAND": 40,
     }

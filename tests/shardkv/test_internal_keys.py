@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import pytest
 
 from labrpc.grpc import kv_pb2 as pb
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from shardctrler.types import ShardId
 from shardkv.cli.export_command import NAME, ExportWriter, write_rows
 from shardkv.cli.fenced_by_env import fenced_clerk, lock_variable_value
@@ -47,7 +47,7 @@ from tests.support.internal_rows import (
 )
 from tests.support.older_nodes import run_as_older
 from tests.support.one_node import in_virtual_time
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.redis_large import fill, tiny  # noqa: F401
 
 USER_KEYS = sorted(each.key for each in EXAMPLES if not each.is_internal)
@@ -67,7 +67,7 @@ def no_threads(monkeypatch):
 async def filled(level=NEWEST_FORMAT, *, is_empty=False) -> AsyncIterator[SimpleNamespace]:
     """Start a cluster with the examples. Below the newest level, a node acts like 0.5.0."""
     nodes = 1 if level == NEWEST_FORMAT else 2
-    cluster = SimCluster(Chance("internal keys"), nodes=nodes, replicas=1, groups=2, nshards=2)
+    cluster = SimCluster(RngStreams("internal keys"), nodes=nodes, replicas=1, groups=2, nshards=2)
     await cluster.start()
     node, upgrade = cluster.nodes["n1"], None
     if level < NEWEST_FORMAT:
@@ -228,7 +228,7 @@ def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
             forms = {form_of(key) for key in await stored(kv)}
             assert forms == {None, *OMISSIONS}
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 # Listings, counts and deletes
@@ -549,4 +549,4 @@ def test_the_gateway_reads_the_examples_and_flushes_only_users_keys():
         assert await client.ask("FLUSHALL") == "OK"
         assert await stored(world.kv) == Selected(b"").remaining() | reserved
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)

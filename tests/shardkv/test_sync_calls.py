@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from shardkv.client.clerk import Clerk
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.sync import METHOD_HINTS, METHOD_NAMES, Store
 from shardkv.types import Version
 
@@ -35,7 +35,7 @@ def test_blocking_and_async_calls_share_signature_and_docstring() -> None:
 def test_help_and_dir_show_the_blocking_api() -> None:
     shown = inspect.signature(Store.list).return_annotation
     # A compiled function has no annotations.
-    assert shown in (Iterator[Listed], inspect.Signature.empty)
+    assert shown in (Iterator[ListEntry], inspect.Signature.empty)
     assert {"connect", "open", "Put"} <= set(dir(shardkv)) == set(shardkv.__all__)
 
 
@@ -86,7 +86,7 @@ def test_type_checkers_know_what_is_returned(tmp_path: Path) -> None:
         assert assert_type(kv.get("b", 7), bytes | int) == 7
         assert assert_type(kv.get_many(["a"]), dict[str, bytes | None]) == {"a": b"1"}
         assert assert_type(kv.get_many([b"a"]), dict[bytes, bytes | None]) == {b"a": b"1"}
-        assert [row.key for row in assert_type(kv.list(), Iterator[Listed])] == [b"a"]
+        assert [row.key for row in assert_type(kv.list(), Iterator[ListEntry])] == [b"a"]
 
 
 def test_a_ttl_is_renewed_without_asyncio(tmp_path: Path) -> None:

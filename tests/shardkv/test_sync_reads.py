@@ -26,7 +26,7 @@ def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) ->
 
         listed = list(kv.list("key "))
         assert [row.key.decode() for row in listed] == keys
-        assert listed[0] == shardkv.Listed(b"key 0000", listed[0].version, None)
+        assert listed[0] == shardkv.ListEntry(b"key 0000", listed[0].version, None)
         page = kv.list_page("key ", limit=5, after=keys[9], values=True)
         assert [row.key.decode() for row in page.rows] == keys[10:15]
         more = kv.list_page("key ", limit=5, token=page.token, values=True)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, ShardId
@@ -25,7 +25,7 @@ def abandon_after(step: str, *, leaders_die: bool = False) -> tuple[bool, float]
     """
 
     async def main() -> tuple[bool, float]:
-        cluster = SimCluster(Chance(f"settling {step}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"settling {step}"), nodes=3, groups=2)
         await cluster.start()
         clerk, admin = cluster.client()
         dead, _ = cluster.client()
@@ -90,7 +90,7 @@ def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
     """The keys are unlocked again once the home shard (coordinator) is back."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("a silent home"), nodes=6, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("a silent home"), nodes=6, groups=2, nshards=4)
         clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(20)]
         await clerk.batch([Put(key, "1") for key in keys])
@@ -143,7 +143,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
     async def main() -> None:
         first, second, third = (["n1", "n2", "n3"], ["n4", "n5", "n6"], ["n7", "n8", "n9"])
         placement = {CONTROLLER: first, ONE: first, TWO: second, THREE: third}
-        cluster = SimCluster(Chance("places"), nodes=9, placement=placement, nshards=3)
+        cluster = SimCluster(RngStreams("places"), nodes=9, placement=placement, nshards=3)
         await cluster.start()
         clerk, admin = cluster.client()
         dead, _ = cluster.client()

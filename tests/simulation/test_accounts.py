@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -25,7 +25,7 @@ KEYS = [b"account %d" % number for number in range(ACCOUNTS)]
 
 async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
     """Return the number of committed transfers and the number of snapshots read."""
-    chance = Chance(f"accounts {seed}")
+    chance = RngStreams(f"accounts {seed}")
     cluster = SimCluster(chance, nodes=5, groups=2, nshards=8)
     await cluster.start()
     clerks = [cluster.client()[0] for _ in range(5)]
@@ -90,7 +90,7 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
     return done, seen
 
 
-async def move(admin: ControllerClient, chance: Chance) -> None:
+async def move(admin: ControllerClient, chance: RngStreams) -> None:
     """Keep moving shards between the groups."""
     rng = chance.rng("moves")
     while True:

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from labrpc.address_book import AddressBook
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from simulator.cluster import SimCluster
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 
 REUSE = ScenarioConfig(seconds=4.0, faults=("address-reuse",))
@@ -27,7 +27,7 @@ SEEDS = range(1, 7)
 )
 def test_the_cluster_and_its_clients_recover_once_names_are_correct(stale: dict[str, str]) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("reuse"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("reuse"), nodes=3, groups=2)
         clerk, _ = await cluster.bootstrap()
         await clerk.put("k", "before")
         for name, other in stale.items():
@@ -71,6 +71,6 @@ def test_the_simulator_catches_a_transport_that_accepts_any_peer(
     monkeypatch.setattr(AddressBook, "mismatch", lambda *_: "")
     monkeypatch.setattr(AddressBook, "is_unverified", lambda *_: False)
 
-    with pytest.raises(Played, match=r"^L\d"):
+    with pytest.raises(RunFailed, match=r"^L\d"):
         for seed in SEEDS:
             play(seed, REUSE)

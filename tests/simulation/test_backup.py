@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.errors import RaftError
@@ -43,7 +43,7 @@ def keys_in(cut: ConsistentCut, memory: MemorySink) -> dict[bytes, bytes]:
 
 def scene(seed: str) -> SimCluster:
     heal = HealPolicy(heal=False, uneven_seconds=1e6)
-    return SimCluster(Chance(seed), groups=3, nshards=NSHARDS, heal=heal)
+    return SimCluster(RngStreams(seed), groups=3, nshards=NSHARDS, heal=heal)
 
 
 @pytest.mark.release

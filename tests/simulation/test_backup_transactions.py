@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
@@ -44,13 +44,13 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
         tellers = BankClients(cluster, 4)
         transfers = BankWorkload(
-            tellers.clerks, Chance(name).rng("transfers"), respawn=tellers.respawn
+            tellers.clerks, RngStreams(name).rng("transfers"), respawn=tellers.respawn
         )
         await transfers.open_accounts()
         asking = asyncio.ensure_future(transfers.run())
         await asyncio.sleep(1.0)
         nemesis = Nemesis(
-            cluster, list(faults), Chance(name).rng("faults"), pause_max=0.5,
+            cluster, list(faults), RngStreams(name).rng("faults"), pause_max=0.5,
             election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,
         )  # fmt: skip
         striking = asyncio.ensure_future(nemesis.inject(1000.0))

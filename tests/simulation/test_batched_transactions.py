@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
@@ -12,7 +12,7 @@ from shardkv import Overloaded, Put
 from shardkv.client.engine import shared_state
 from shardkv.limits import NODE_OPERATIONS_MAX
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId
+from shardkv.protocol.commands import BatchWrite, Finish, ForgetOutcomes, Op, Prepare, TransactionId
 from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.statemachine import transaction_table
@@ -28,7 +28,7 @@ def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
     """At every step of the protocol, their combined size exceeds the frame limit."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("large"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("large"), nodes=3, groups=2)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -51,7 +51,7 @@ def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(shared_state, "OPERATIONS_BYTES_MAX", 10_000)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("bound"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("bound"), nodes=3, groups=2)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -79,7 +79,7 @@ def test_client_frees_outcomes_promptly_when_coordinator_is_full(
         monkeypatch.setattr(module, "OUTCOMES_MAX", 8)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("full"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("full"), nodes=3, groups=2)
         await cluster.start()
         clients = [cluster.client() for _ in range(4)]
         await clients[0][1].join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -106,7 +106,7 @@ def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> Non
     """Other steps in the same frame are rejected, because they would add to the overload."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("busy"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("busy"), nodes=3, groups=2)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -119,7 +119,7 @@ def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> Non
         steps = [
             Finish(shard, id_, False),
             Prepare(shard, SessionId(9), 1, 1, id_, 1, (), writes),
-            Forget(shard),
+            ForgetOutcomes(shard),
         ]
         frame = encode_frame(ONE, config.number, [encode(step) for step in steps])
         leader = cluster.leader(ONE)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
@@ -24,14 +24,14 @@ HOUR = 3600
 
 
 def run_scenario(
-    story: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1
+    scenario: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1
 ) -> None:
     """Run a scenario with the cluster and two clients."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance(f"cache/{seed}"), nodes=3, groups=1)
+        cluster = SimCluster(RngStreams(f"cache/{seed}"), nodes=3, groups=1)
         clients = await cluster.bootstrap(), cluster.client()
-        await story(cluster, clients[0][0], clients[1][0])
+        await scenario(cluster, clients[0][0], clients[1][0])
         for clerk, controller in clients:
             await clerk.close()
             await controller.close()
@@ -40,7 +40,7 @@ def run_scenario(
 
 
 def test_key_is_cached_until_it_changes() -> None:
-    async def story(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
         await other.put("config/colour", "blue")
         async with kv.cache("config/", max_age=HOUR) as config:
             calls = cluster.network.counts.calls_by_method["kv"]
@@ -61,11 +61,11 @@ def test_key_is_cached_until_it_changes() -> None:
         with pytest.raises(Closed):
             await config.get("config/size")
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_cache_serves_during_outage_until_max_age() -> None:
-    async def story(cluster: SimCluster, kv: Clerk, _: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk, _: Clerk) -> None:
         await kv.put("a", "1")
         cache = await kv.cache("", max_age=5)
         await cache.get("a")
@@ -78,11 +78,11 @@ def test_cache_serves_during_outage_until_max_age() -> None:
         with pytest.raises(Unavailable):
             await cache.get("a", timeout=1)
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
-    async def story(_: SimCluster, kv: Clerk, __: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk, __: Clerk) -> None:
         await kv.put_many({f"{number:02}": "x" * 1000 for number in range(30)})
         cache = await kv.cache("", mib=10 * (ENTRY_BYTES + 1002) / MIB, max_age=HOUR)
 
@@ -93,10 +93,10 @@ def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
         assert cache.misses == 30
         assert sum(cache.kept(b"%02d" % number) is not None for number in range(30)) == 10
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
-def with_isolated_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
+def with_isolated_watch(scenario: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
     """Run a scenario in which the cache's watch is cut off and read replies wait for an event.
 
     Afterwards, the cache must converge to the store's contents.
@@ -119,7 +119,7 @@ def with_isolated_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable
         network.isolate(watcher, [node.address for node in cluster.nodes.values()])
         await asyncio.sleep(20)  # the pending long poll has returned by now
 
-        await story(cache, other, answers)
+        await scenario(cache, other, answers)
 
         network.heal()
         await asyncio.sleep(30)
@@ -132,19 +132,19 @@ def with_isolated_watch(story: Callable[[Cache, Clerk, asyncio.Event], Awaitable
 
 @pytest.mark.patches
 def test_key_created_and_deleted_without_event_is_not_cached() -> None:
-    async def story(cache: Cache, other: Clerk, answers: asyncio.Event) -> None:
+    async def scenario(cache: Cache, other: Clerk, answers: asyncio.Event) -> None:
         answers.set()
         await other.put("a", "1")
         assert await cache.get("a") == b"1"
         await other.delete("a")
 
-    with_isolated_watch(story)
+    with_isolated_watch(scenario)
 
 
 @pytest.mark.patches
 @pytest.mark.parametrize("waits", [True, False])
 def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
-    async def story(cache: Cache, _: Clerk, answers: asyncio.Event) -> None:
+    async def scenario(cache: Cache, _: Clerk, answers: asyncio.Event) -> None:
         before = asyncio.create_task(cache.get("a"))
         await asyncio.sleep(1)
         await cache.put("a", "1")
@@ -154,7 +154,7 @@ def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
 
         assert (await cache.get("a"), await before) == (b"1", None)
 
-    with_isolated_watch(story)
+    with_isolated_watch(scenario)
 
 
 @pytest.mark.release
@@ -165,7 +165,7 @@ def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
     Keys that are created and then deleted are the hard case, because a watch may skip both events.
     """
 
-    async def story(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
         rng, cache = Random(f"cache/{seed}"), await kv.cache("", max_age=HOUR)
         cluster.network.set_faults(Faults(long_delay=0.3, long_delay_seconds_max=0.03))
         least = 0
@@ -205,4 +205,4 @@ def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
             assert [await cache.get(key) for key in keys] == [None] * 8
         assert cache.hits > cache.misses
 
-    run_scenario(story, seed)
+    run_scenario(scenario, seed)

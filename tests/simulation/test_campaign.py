@@ -20,12 +20,12 @@ from simulator import cli
 from simulator.history import History
 from simulator.observer import InvariantBroken
 from simulator.outcome import Outcome
-from simulator.scenario import Played, ScenarioConfig, replay_command
+from simulator.scenario import RunFailed, ScenarioConfig, replay_command
 from tests.support.seeds import release_except
 
 
 def right(seed: int, config: ScenarioConfig) -> cli.Result:
-    outcome = Outcome(0, 0, 0, 0, 0, 0, 0.0, (), "T0", f"story {seed}", Counter(), 1)
+    outcome = Outcome(0, 0, 0, 0, 0, 0, 0.0, (), "T0", f"trace {seed}", Counter(), 1)
     return cli.Result(seed, config, outcome, "", "", (), 0.0)
 
 
@@ -102,7 +102,7 @@ def test_failure_with_string_seed_is_shrunk(
     def play(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
         if config.topology != "T0" or "loss" in (config.faults or ()):
             run: Any = SimpleNamespace(observer=SimpleNamespace(last=[]), history=History())
-            raise Played(InvariantBroken("C1", "stale"), run)
+            raise RunFailed(InvariantBroken("C1", "stale"), run)
         outcome = right(1, config).outcome
         assert outcome is not None
         return outcome, History()
@@ -122,10 +122,10 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A single run would pass, because nondeterminism shows only when two runs are compared."""
-    stories = count()
+    scenarios = count()
 
     def play(seed: int, config: ScenarioConfig) -> tuple[Outcome, History]:
-        outcome = right(next(stories), config).outcome
+        outcome = right(next(scenarios), config).outcome
         assert outcome is not None
         return outcome, History()
 
@@ -166,19 +166,19 @@ def test_fault_flags_accept_the_names_of_earlier_releases(old: str, new: str) ->
 def test_printed_replay_command_reproduces_the_config(
     monkeypatch: pytest.MonkeyPatch, flags: list[str]
 ) -> None:
-    played: list[tuple[int | str, ScenarioConfig]] = []
+    started: list[tuple[int | str, ScenarioConfig]] = []
 
     def play(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
-        played.append((seed, config))
+        started.append((seed, config))
         outcome = right(1, config).outcome
         assert outcome is not None
         return outcome, History()
 
     monkeypatch.setattr(cli, "play", play)
     cli.simulate(parser().parse_args(["simulate", *flags]))
-    cli.simulate(parser().parse_args(shlex.split(replay_command(*played[0]))[3:]))
+    cli.simulate(parser().parse_args(shlex.split(replay_command(*started[0]))[3:]))
 
-    assert played[0] == played[1]
+    assert started[0] == started[1]
 
 
 @pytest.mark.parametrize(

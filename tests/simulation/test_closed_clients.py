@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.transactions import Add
@@ -17,7 +17,7 @@ def test_closing_client_fails_in_flight_transaction_with_store_error(
     step: str, known: type[ShardKVError]
 ) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"closing {step}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"closing {step}"), nodes=3, groups=2)
         await cluster.start()
         clerk, admin = cluster.client()
         closed, _ = cluster.client()

@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.ports import Rows
 from raft.types import GroupId
@@ -37,7 +37,7 @@ from simulator.knobs import Knobs
 from simulator.linearizability import NotLinearizable, check_list
 from simulator.nemesis import FAULTS, RARE_FAULTS
 from simulator.outcome import Outcome
-from simulator.scenario import Played, ScenarioConfig, draw_faults, play
+from simulator.scenario import RunFailed, ScenarioConfig, draw_faults, play
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.seeds import some
 
@@ -81,7 +81,7 @@ def cut_off_the_leader(seed: int) -> int:
     history = History()
 
     async def main() -> None:
-        cluster = SimCluster(Chance(f"cut off/{seed}"), groups=1)
+        cluster = SimCluster(RngStreams(f"cut off/{seed}"), groups=1)
         await cluster.start()
         pairs = [cluster.client() for _ in range(6)]
         await pairs[0][1].join([cluster.joining(cluster.gids[0])])
@@ -187,7 +187,7 @@ def test_retry_with_new_sequence_number_is_caught(monkeypatch: pytest.MonkeyPatc
     original = Pending.to_wire
     monkeypatch.setattr(Pending, "to_wire", forgetful)
 
-    with pytest.raises(Played, match=r"C3: .* twice"):
+    with pytest.raises(RunFailed, match=r"C3: .* twice"):
         list(plays(range(10), ScenarioConfig(faults=("loss", "crash", "clients"))))
 
 
@@ -214,7 +214,7 @@ def test_source_dropping_shard_too_early_is_caught(
 
     monkeypatch.setattr(Peers, "query_takeover", hasty)
 
-    with pytest.raises(Played, match=r"S8: .* dropped shard"):
+    with pytest.raises(RunFailed, match=r"S8: .* dropped shard"):
         list(plays(range(5), ScenarioConfig(seconds=6.0, faults=("changes", "loss"))))
 
 
@@ -225,7 +225,7 @@ def test_unknown_outcome_reported_as_failure_is_caught(
     """C4: a write that is reported as failed must not have taken effect."""
     monkeypatch.setattr(Pending, "maybe_applied", property(lambda pending: False))
 
-    with pytest.raises(Played, match=r"C4: .* reported as failed but took effect"):
+    with pytest.raises(RunFailed, match=r"C4: .* reported as failed but took effect"):
         list(plays(range(10), ScenarioConfig(faults=("loss", "isolate", "deadlines"))))
 
 
@@ -246,7 +246,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "loss", "isolate"))
 
-    with pytest.raises(Played, match=r"S9: group \d: Mutation"):
+    with pytest.raises(RunFailed, match=r"S9: group \d: Mutation"):
         list(plays(range(24), config))
 
 
@@ -263,7 +263,7 @@ def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.Monke
     monkeypatch.setattr(StoreMachine, "_install", forgetful)
 
     with pytest.raises(
-        Played, match=r"S4: shard \d+, configuration \d+: group \d froze different sessions"
+        RunFailed, match=r"S4: shard \d+, configuration \d+: group \d froze different sessions"
     ):
         list(plays(range(8), ScenarioConfig(seconds=6.0, faults=("changes",))))
 
@@ -277,7 +277,7 @@ def test_untracked_delete_during_transfer_is_caught(monkeypatch: pytest.MonkeyPa
     )
 
     with pytest.raises(
-        Played, match=r"S[34]: shard \d+, configuration \d+: group \d froze different"
+        RunFailed, match=r"S[34]: shard \d+, configuration \d+: group \d froze different"
     ):
         list(plays(range(12), config))
 
@@ -290,7 +290,7 @@ def healthy(seconds_of_load: float = 2.0) -> tuple[History, float]:
     history = History()
 
     async def main() -> float:
-        cluster = SimCluster(Chance("healthy"))
+        cluster = SimCluster(RngStreams("healthy"))
         await cluster.start()
         pairs = [cluster.client() for _ in range(6)]
         _, admin = pairs[0]
@@ -339,7 +339,7 @@ def test_idle_cluster_makes_only_periodic_calls() -> None:
     """L6: an idle cluster does not retry any request forever."""
 
     async def main() -> tuple[int, int]:
-        cluster = SimCluster(Chance("idle"))
+        cluster = SimCluster(RngStreams("idle"))
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])

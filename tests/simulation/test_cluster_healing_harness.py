@@ -2,7 +2,7 @@
 
 import asyncio
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.disk.log_store import ReplicaRecord
 from raft.types import ReplicaId
@@ -14,7 +14,7 @@ def test_has_majority_uses_membership_of_crashed_replicas() -> None:
     """A group needs a majority of its voters even while none of its replicas is running."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("down"), groups=1)
+        cluster = SimCluster(RngStreams("down"), groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         for name in cluster.placement[gid]:
@@ -31,7 +31,7 @@ def test_replica_creation_fails_when_its_node_crashes() -> None:
     """The disk of a crashed node never completes a sync, so the caller must not wait for it."""
 
     async def main() -> bool:
-        cluster = SimCluster(Chance("dies"), groups=1)
+        cluster = SimCluster(RngStreams("dies"), groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         node = next(n for n in cluster.nodes.values() if n.name not in cluster.placement[gid])
@@ -49,7 +49,7 @@ def test_rows_of_dropped_replica_stay_until_drop_is_durable() -> None:
     start with a log whose state is missing."""
 
     async def main() -> tuple[int, int]:
-        cluster = SimCluster(Chance("drop"), groups=1)
+        cluster = SimCluster(RngStreams("drop"), groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         _, admin = cluster.client()

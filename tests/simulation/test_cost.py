@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
@@ -74,7 +74,7 @@ def cost_of(operation: Callable[[Clerk, int], Awaitable[object]]) -> Cost:
     found: list[Cost] = []
 
     async def main() -> None:
-        cluster = SimCluster(Chance("cost"), nodes=3, groups=1)
+        cluster = SimCluster(RngStreams("cost"), nodes=3, groups=1)
         await cluster.start()
         clerk, controller = cluster.client()
         await controller.join([cluster.joining(cluster.gids[0])])
@@ -130,7 +130,7 @@ def cost_with_independent_clients(operation):
     calls = Calls(ignored=(SIMULATED, str(ROOT / "shardkv/client")))
 
     async def main():
-        cluster = SimCluster(Chance("cost"), nodes=3, groups=1)
+        cluster = SimCluster(RngStreams("cost"), nodes=3, groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         connected = [cluster.client() for _ in range(clients)]

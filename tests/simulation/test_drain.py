@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.host.host import CompactionConfig
@@ -122,20 +122,20 @@ class Scene:
 
 
 def play(
-    story: Callable[[Scene], Awaitable[None]],
+    scenario: Callable[[Scene], Awaitable[None]],
     zones: str,
     policy: HealPolicy = HEALING,
     *,
     seed: int = 0,
     migrated: bool = True,
 ) -> None:
-    """Run a story on one node for each letter of `zones`; "-" is a node without a location."""
+    """Run a scenario on one node for each letter of `zones`; "-" is a node without a location."""
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance(f"drain/{seed}"),
+            RngStreams(f"drain/{seed}"),
             nodes=len(zones),
-            groups=2,  # Group 2 is watched, in case a story creates it.
+            groups=2,  # Group 2 is watched, in case a scenario creates it.
             placement={gid: ["n1", "n2", "n3"] for gid in GIDS},
             compaction=CompactionConfig(log_entries_max=8, keep_entries=2),  # Forces snapshots.
             heal=policy,
@@ -149,7 +149,7 @@ def play(
         await until(lambda: known(cluster), 10, "every node has registered")
         await scene.admin.set_node_states(lambda _: {}, migrated=migrated)
         await scene.clerk.put(b"key", b"value")
-        await story(scene)
+        await scenario(scene)
         assert await scene.clerk.get(b"key") == b"value"
         await scene.clerk.close()
         await scene.admin.close()
@@ -162,7 +162,7 @@ either_way = pytest.mark.parametrize("policy", [HEALING, NO_HEALING], ids=["heal
 
 @either_way
 def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         moved = await scene.drain("n1", "n2", "n3", "n1")
 
         assert scene.voters() == [["n4", "n5", "n6"]] * 2
@@ -171,7 +171,7 @@ def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
         for gid in GIDS:
             assert sorted(went[gid] for went in moved.values()) == ["n4", "n5", "n6"]
 
-    play(story, "------", policy)
+    play(scenario, "------", policy)
 
 
 @either_way
@@ -179,7 +179,7 @@ def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
 def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy) -> None:
     """n4 is the first drain's preferred target when the second drain starts."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         first = asyncio.ensure_future(scene.drain("n1"))
         await asyncio.sleep(Random(seed).uniform(0, 0.4))
         await scene.drain("n4")
@@ -190,11 +190,11 @@ def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy
         assert await scene.states() == {"n1": DRAINED, "n4": DRAINED}
         assert holds(scene.cluster, "n1") == holds(scene.cluster, "n4") == []
 
-    play(story, "-----", policy, seed=seed)
+    play(scenario, "-----", policy, seed=seed)
 
 
 def test_healer_finishes_interrupted_drain_across_failover() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         command = asyncio.ensure_future(scene.drain("n2"))
         await scene.reaches(n2=DRAINING)
         command.cancel()
@@ -205,11 +205,11 @@ def test_healer_finishes_interrupted_drain_across_failover() -> None:
 
         assert scene.voters() == [["n1", "n3", "n4"]] * 2
 
-    play(story, "----")
+    play(scenario, "----")
 
 
 def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.cordon("n1")
         await scene.drain("n2")
         await scene.drain("n3")  # The new controller replicas start from snapshots.
@@ -220,11 +220,11 @@ def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
 
         assert await scene.states() == {"n1": CORDONED, "n2": DRAINED, "n3": DRAINED}
 
-    play(story, "-----")
+    play(scenario, "-----")
 
 
 def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         with pytest.raises(MembersRefused, match=r"no node can take .* nothing was changed"):
             await scene.drain("n2", "n3")
         with pytest.raises(UnknownNode):
@@ -238,11 +238,11 @@ def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
         assert await scene.states() == {"n3": DRAINED}
         assert scene.voters() == [["n1", "n2", "n4"]] * 2
 
-    play(story, "----")
+    play(scenario, "----")
 
 
 def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
         scene.nodes["n5"].crash()
 
@@ -254,13 +254,13 @@ def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> 
         await scene.reaches(n2=DRAINED, n4=DRAINED)
         assert scene.voters() == [["n1", "n3", "n6"]] * 2
 
-    play(story, "-----")
+    play(scenario, "-----")
 
 
 @either_way
 @pytest.mark.parametrize("rival", ["drained", "in the wrong zone"])
 def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealPolicy) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         if rival == "drained":
             await scene.drain("n4")
         scene.nodes["n5"].kill()
@@ -272,11 +272,11 @@ def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealP
 
         assert await command == {"n3": {0: "n5", 1: "n5"}}
 
-    play(story, "abccc" if rival == "drained" else "abcac", policy)
+    play(scenario, "abccc" if rival == "drained" else "abcac", policy)
 
 
 def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         scene.nodes["n4"].kill()
         with pytest.raises(Unfinished, match=r"n4.* is not responding.* n3 is still draining"):
             await scene.drain("n3", seconds=1)
@@ -293,12 +293,12 @@ def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
         await asyncio.sleep(4)
         assert scene.voters() == [["n1", "n2", "n3"]] * 2
 
-    play(story, "----")
+    play(scenario, "----")
 
 
 @pytest.mark.parametrize("driver", ["command", "healing"])
 def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         if driver == "command":
             await scene.drain("n3")
         else:
@@ -306,20 +306,20 @@ def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
 
         await scene.settles_on("n1", "n2", "n5")
 
-    play(story, "abcac", NO_HEALING if driver == "command" else HEALING)
+    play(scenario, "abcac", NO_HEALING if driver == "command" else HEALING)
 
 
 def test_a_node_that_is_down_can_be_drained() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         scene.nodes["n1"].crash()
 
         assert await scene.drain("n1") == {"n1": {0: "n4", 1: "n4"}}
 
-    play(story, "----", NO_HEALING)
+    play(scenario, "----", NO_HEALING)
 
 
 def test_no_command_places_anything_on_a_cordoned_node() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.cordon("n2", "n4")
         ctl = await scene.relocation()
         commands: list[Coroutine[Any, Any, None]] = [
@@ -344,7 +344,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
 
         await (await scene.relocation()).apply_changes([MemberChange(1, ("n4",))])
 
-    play(story, "----")
+    play(scenario, "----")
 
 
 @pytest.mark.patches
@@ -353,7 +353,7 @@ def test_a_replica_approved_before_a_drain_is_not_created_after_it(
 ) -> None:
     """The leader finds n4 active, and stalls until the drain of n4 has reported success."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         approved, drained = asyncio.Event(), asyncio.Event()
         check = admin_service.check_placement
 
@@ -373,11 +373,11 @@ def test_a_replica_approved_before_a_drain_is_not_created_after_it(
             await adding
         assert holds(scene.cluster, "n4") == []
 
-    play(story, "----", NO_HEALING)
+    play(scenario, "----", NO_HEALING)
 
 
 def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         joining = asyncio.ensure_future(scene.join(2, "n4", "n1", "n2"))
         await until(lambda: holds(scene.cluster, "n4"), 5, "the group is created")
         await scene.cordon("n4")
@@ -387,11 +387,11 @@ def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> No
 
         assert list((await scene.admin.query()).groups) == [1]
 
-    play(story, "----", NO_HEALING)
+    play(scenario, "----", NO_HEALING)
 
 
 def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
         scene.nodes["n3"].crash()
         await asyncio.sleep(HEALING.grace_seconds + 3)
@@ -402,11 +402,11 @@ def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
 
         await scene.settles_on("n1", "n2", "n4")
 
-    play(story, "----")
+    play(scenario, "----")
 
 
 def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
         await scene.settles_on("n1", "n3", "n4")
 
@@ -414,11 +414,11 @@ def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
 
         await scene.settles_on("n2", "n3", "n4")
 
-    play(story, "aabcb")
+    play(scenario, "aabcb")
 
 
 def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
         scene.nodes["n3"].crash()
         await scene.settles_on("n1", "n2", "n4")
@@ -427,12 +427,12 @@ def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
 
         await until(lambda: all("n3" in each for each in scene.voters()), 40, "zone c is used")
 
-    play(story, "abcb")
+    play(scenario, "abcb")
 
 
 @pytest.mark.parametrize("tool", ["current", "0.3.0"])
 def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool: str) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         old = ("n1", "n2", "n3")
         await scene.drain(*old)
         await scene.admin.set_auto_grow(True)
@@ -452,11 +452,11 @@ def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool
         await until(lambda: voters(scene.cluster, 2) == list(old), 30, "they get a group")
         assert await scene.states() == {}
 
-    play(story, "------")
+    play(scenario, "------")
 
 
 def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         ctl = await scene.relocation()
         await ctl.apply_changes(await ctl.plan_replacement("n3", "n4"))
         await ctl.mark_vacated("n3")
@@ -470,7 +470,7 @@ def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
 
         await scene.reaches()
 
-    play(story, "abca")
+    play(scenario, "abca")
 
 
 @pytest.mark.patches
@@ -480,7 +480,7 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
     async def records_nothing(*_: object) -> None:
         """Stand in for the healer of 0.3.0."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         ctl = await scene.relocation()
         await ctl.apply_changes(await ctl.plan_replacement("n3", "n4"))
         await until(lambda: not holds(scene.cluster, "n3"), 10, "n3 is empty")
@@ -505,14 +505,14 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
         await scene.reaches(n5=DRAINED)
 
     monkeypatch.setattr(Healer, "_record_states", records_nothing)
-    play(story, "abcaa", replace(HEALING, stable_seconds=inf), migrated=False)  # no new groups
+    play(scenario, "abcaa", replace(HEALING, stable_seconds=inf), migrated=False)  # no new groups
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     """Commands race and die, a tool ignores the states, and nodes lose power."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         rng, reported = Random(seed), set[str]()
         leaving = rng.sample(sorted(scene.nodes), 3)
 
@@ -550,13 +550,13 @@ def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
         checking.cancel()
         assert all(len(each) >= 3 for each in scene.voters())
 
-    play(story, "--------", seed=seed)
+    play(scenario, "--------", seed=seed)
 
 
 @either_way
 @pytest.mark.parametrize("fault", ["small disk", "firewall"])
 def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         if fault == "small disk":
             scene.nodes["n4"].space = DiskUsage(10_000_000, 10_000_000)
         else:
@@ -571,11 +571,11 @@ def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy)
 
         assert scene.voters() == [["n1", "n2", "n5"]] * 2
 
-    play(story, "-----", policy)
+    play(scenario, "-----", policy)
 
 
 def test_a_drain_waits_for_a_link_that_recovers() -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         scene.cluster.network.cut("n4", "n2")
         await asyncio.sleep(3)
         asyncio.get_running_loop().call_later(10, scene.cluster.network.heal)
@@ -584,4 +584,4 @@ def test_a_drain_waits_for_a_link_that_recovers() -> None:
 
         assert scene.voters() == [["n1", "n2", "n4"]] * 2
 
-    play(story, "----", NO_HEALING)
+    play(scenario, "----", NO_HEALING)

@@ -17,7 +17,7 @@ from shardkv.backup import holds
 from shardkv.backup.cluster import TryAgain
 from shardkv.backup.create import BackupFailed
 from shardkv.backup.points import PointMaker, WritesContinued
-from shardkv.backup.settling import Unsettled, find_holders
+from shardkv.backup.settling import InconsistentShard, find_holders
 from shardkv.backup.staggered import pin_staggered
 from shardkv.limits import KIB
 from shardkv.protocol.backup import (
@@ -181,7 +181,7 @@ def state(phase: Phase, number: int = 2, taken_in: int = 1, peer: int = 0) -> li
 def test_a_shard_is_taken_from_its_only_current_copy(states, holder: int | None) -> None:
     config = ShardConfig(3, (2,), {2: None})
     if holder is None:
-        with pytest.raises(Unsettled, match="shard 0"):
+        with pytest.raises(InconsistentShard, match="shard 0"):
             find_holders(config, states)
     else:
         assert find_holders(config, states) == [holder]

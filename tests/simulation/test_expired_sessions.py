@@ -2,7 +2,7 @@
 
 import asyncio
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import ShardId
 from shardkv.protocol.command_codec import encode
@@ -14,7 +14,7 @@ from simulator.cluster import SimCluster
 
 def test_cross_group_transactions_continue_after_session_expiry() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("forgotten"), nodes=3, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("forgotten"), nodes=3, groups=2, nshards=4)
         clerk, _ = await cluster.bootstrap()
         writes = [Add(b"key %d" % number, 1) for number in range(20)]
         await clerk.txn([], writes)

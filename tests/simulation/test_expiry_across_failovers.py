@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -61,8 +61,8 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
     A file that is being read and the session of an occasional writer must survive.
     """
 
-    async def story() -> None:
-        cluster = SimCluster(Chance("old"), nodes=3, groups=1, nshards=2)
+    async def scenario() -> None:
+        cluster = SimCluster(RngStreams("old"), nodes=3, groups=1, nshards=2)
         kv, controller = await cluster.bootstrap()
         await controller.close()
         files = Files(kv, lambda: 0, Random(1))
@@ -108,7 +108,7 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
         assert 12 <= sum(life.records for life in lives if life is not None) <= 24
         await kv.close()
 
-    run(story())
+    run(scenario())
 
 
 def leader_of(cluster: SimCluster) -> GroupServer:

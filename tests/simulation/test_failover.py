@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig, play
@@ -18,7 +18,7 @@ OUTAGE_SECONDS_MAX = 0.2
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"failover/{seed}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"failover/{seed}"), nodes=3, groups=2)
         clerk, _ = await cluster.bootstrap()
         keys = [f"k{number}" for number in range(16)]
         writers = [(cluster.client()[0], key) for key in keys]
@@ -42,7 +42,7 @@ def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None
     """Plain resets hit every link at once; resets with false reports hit one link at a time."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("flapping"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("flapping"), nodes=3, groups=2)
         clerk, _ = await cluster.bootstrap()
         await asyncio.sleep(2)
         before = [replica.core.term for _, replica in cluster.replicas()]

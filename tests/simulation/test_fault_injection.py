@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop, run
 from raft.disk.log_store import LogStore
 from raft.host.host import CompactionConfig
@@ -44,7 +44,7 @@ def arena(cluster: SimCluster) -> FaultContext:
 
 def test_every_fault_kind_has_an_implementation() -> None:
     async def main() -> set[str]:
-        cluster = SimCluster(Chance("kinds"), groups=1)
+        cluster = SimCluster(RngStreams("kinds"), groups=1)
         nemesis = Nemesis(
             cluster, list(FAULTS), Random(1),
             pause_max=1.0, election_seconds=1.0, acknowledged=lambda: 0,
@@ -66,7 +66,7 @@ def test_swarm_draws_every_fault_kind_and_rare_ones_seldom() -> None:
 
 def test_damage_tracker_spares_a_majority_of_every_group() -> None:
     async def main() -> list[bool]:
-        cluster = SimCluster(Chance("atlas"), groups=1)
+        cluster = SimCluster(RngStreams("atlas"), groups=1)
         await cluster.start()
         atlas = DamageTracker(cluster)
         first, second, third = (cluster.nodes[name] for name in cluster.placement[cluster.gids[0]])
@@ -87,7 +87,7 @@ def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
     """Either way, the group keeps serving and accepts the replacement node."""
 
     async def main() -> tuple[bool, str]:
-        cluster = SimCluster(Chance(f"damage/{what}"), groups=1)
+        cluster = SimCluster(RngStreams(f"damage/{what}"), groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         clerk, admin = cluster.client()
@@ -124,7 +124,7 @@ def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> 
     """The simulator does not depend on the product's own check of the promise."""
 
     async def main() -> list[str]:
-        cluster = SimCluster(Chance("rolled back"), groups=1)
+        cluster = SimCluster(RngStreams("rolled back"), groups=1)
         cluster.may_be_ruined = True
         await cluster.start()
         gid = cluster.gids[0]
@@ -201,7 +201,7 @@ def test_fault_points_are_installed_only_during_the_run() -> None:
     assert LogStore.save is before
 
     async def main() -> tuple[set[str], list[object], list[object]]:
-        cluster = SimCluster(Chance("points"), groups=1)
+        cluster = SimCluster(RngStreams("points"), groups=1)
         every = [FaultPoints(cluster, Random(seed)) for seed in range(20)]
         active = {name for points in every for name in points.active}
         places = [(place, name) for place, name, _ in every[0]._patches.values()]
@@ -217,7 +217,7 @@ def test_fault_points_are_installed_only_during_the_run() -> None:
 
 def test_bit_flip_in_log_entry_is_reported_at_startup() -> None:
     async def main() -> str:
-        cluster = SimCluster(Chance("flip"), groups=1)
+        cluster = SimCluster(RngStreams("flip"), groups=1)
         await cluster.start()
         node = cluster.nodes[cluster.placement[cluster.gids[0]][0]]
         node.condemned = True

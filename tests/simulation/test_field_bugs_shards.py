@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import shardkv.statemachine.transitions
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import SimulationError, run
 from raft.host.host import CompactionConfig
 from raft.types import GroupId
@@ -70,7 +70,7 @@ def play(script: Callable[[Scene], Coroutine[Any, Any, None]], seed: int, **opti
     async def main() -> None:
         observer = Observer()
         cluster = SimCluster(
-            Chance(f"field/{seed}"), nodes=6, groups=2, nshards=4, observer=observer, **options
+            RngStreams(f"field/{seed}"), nodes=6, groups=2, nshards=4, observer=observer, **options
         )
         clerk, admin = await cluster.bootstrap()
         async with asyncio.timeout(200):

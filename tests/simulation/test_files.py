@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes import files as client
@@ -22,7 +22,7 @@ DATA = Random(3).randbytes(6_000_000)
 
 
 async def begun(seed: int) -> tuple[SimCluster, Clerk, Files]:
-    cluster = SimCluster(Chance(f"files {seed}"), nodes=3, groups=2)
+    cluster = SimCluster(RngStreams(f"files {seed}"), nodes=3, groups=2)
     kv, controller = await cluster.bootstrap()
     await controller.close()
     return cluster, kv, Files(kv, lambda: 0, Random(seed))
@@ -42,7 +42,7 @@ async def get(files: Files, key: str) -> bytes:
 def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
     """If a replica has not yet received a chunk, the read falls back to its leader."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         _, kv, files = await begun(1)
         data = HEAD + DATA  # file content may look like one of the store's own records
         asked: list[tuple[bytes, bool]] = []
@@ -63,13 +63,13 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
         assert len(chunks) == 12 + 1
         assert [key[-1:] for key, is_near in chunks if not is_near] == [b"3"]
 
-    run(story())
+    run(scenario())
 
 
 def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
     """The reader of a file did not request a stale read, so staleness must not fail it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         _, kv, files = await begun(1)
         near, refused = kv._internals.read_stale_row, []
 
@@ -85,13 +85,13 @@ def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
         assert await get(files, "a") == DATA
         assert len(refused) == 1
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_files_stay_intact_across_node_crashes(seed: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         cluster, kv, files = await begun(seed)
         rng, ended = Random(seed), False
 
@@ -121,7 +121,7 @@ def test_files_stay_intact_across_node_crashes(seed: int) -> None:
                 assert await get(files, name) in contents
         await kv.close()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.release
@@ -136,7 +136,7 @@ def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
     monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 24.0)
     monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 60.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         _, kv, files = await begun(1)
         data = DATA[:1_100_000]
         await put(files, "f", data)
@@ -163,4 +163,4 @@ def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
             await late.read()
         await kv.close()
 
-    run(story())
+    run(scenario())

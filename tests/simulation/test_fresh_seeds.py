@@ -19,7 +19,7 @@ SECONDS = 2 * int(os.environ.get("SIM_SECONDS", "2"))
 @pytest.mark.timeout(SECONDS + 300)
 def test_fresh_seeds_pass() -> None:
     command = [sys.executable, "-m", "labs", "simulate", "--fresh", "--budget", str(SECONDS)]
-    played = subprocess.run(
+    done = subprocess.run(
         [*command, "--jobs", "1"],
         cwd=Path(__file__).parents[2],
         stdout=subprocess.PIPE,
@@ -27,6 +27,6 @@ def test_fresh_seeds_pass() -> None:
         text=True,
         check=False,
     )
-    print(played.stdout)
+    print(done.stdout)
 
-    assert played.returncode == 0, "see the output above for the seed and its replay command"
+    assert done.returncode == 0, "see the output above for the seed and its replay command"

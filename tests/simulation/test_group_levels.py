@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
@@ -45,7 +45,7 @@ def levels(cluster: SimCluster, *gids: GroupId) -> set[int]:
 def with_spares(seed: str, nodes: int) -> SimCluster:
     """A cluster whose controller and first group are on n1 to n3. Its nodes serve admin calls."""
     placement = {CONTROLLER: FIRST_NODES, ONE: FIRST_NODES}
-    return SimCluster(Chance(seed), nodes=nodes, groups=2, placement=placement, heal=NO_HEALING)
+    return SimCluster(RngStreams(seed), nodes=nodes, groups=2, placement=placement, heal=NO_HEALING)
 
 
 async def mixed(
@@ -104,7 +104,7 @@ def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> 
 
 def test_the_level_follows_the_oldest_node_without_any_request() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("upgrade"), nodes=4, groups=2)
+        cluster = SimCluster(RngStreams("upgrade"), nodes=4, groups=2)
         _, _, upgrades = await mixed(cluster, {"n2": 1, "n4": NEWEST_FORMAT - 1})
         await asyncio.sleep(5.0)
         assert levels(cluster, ONE, TWO) == {1}
@@ -125,7 +125,7 @@ def test_the_level_follows_the_oldest_node_without_any_request() -> None:
 def test_concurrent_attempts_to_raise_the_level_do_not_starve_each_other(nodes: int) -> None:
     async def main() -> None:
         lockstep = Faults(delay_seconds_min=0.001, delay_seconds_max=0.001)
-        cluster = SimCluster(Chance("contention"), nodes=3, groups=1, faults=lockstep)
+        cluster = SimCluster(RngStreams("contention"), nodes=3, groups=1, faults=lockstep)
         await cluster.start()
         await asyncio.sleep(2.0)
         racing = [node.assembly.cluster_level for node in cluster.nodes.values() if node.assembly]
@@ -172,10 +172,10 @@ def test_older_node_becomes_member_only_after_upgrade() -> None:
         transport, leader = cluster.network.transport(Address("ctl")), cluster.leader(ONE)
         assert leader is not None
 
-        async def add(node: str) -> calls.MembersChanging:
+        async def add(node: str) -> calls.MemberChangeStarted:
             change = calls.ChangeMembers(ONE, cluster.uuids[ONE], ((node, node),), (), 0)
             return await call_node(
-                transport, leader.name, calls.CHANGE_MEMBERS, calls.MembersChanging, change,
+                transport, leader.name, calls.CHANGE_MEMBERS, calls.MemberChangeStarted, change,
                 seconds=5.0,
             )  # fmt: skip
 
@@ -213,7 +213,7 @@ def test_node_at_reused_address_is_not_taken_for_the_lost_node() -> None:
 
 def test_node_registering_during_level_check_is_also_queried() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("race"), nodes=3, groups=1)
+        cluster = SimCluster(RngStreams("race"), nodes=3, groups=1)
         await cluster.start()
         await asyncio.sleep(2.0)
         _, admin = cluster.client()
@@ -240,7 +240,7 @@ def test_shard_move_waits_for_target_feature_level() -> None:
     async def main() -> None:
         names = [f"n{number}" for number in range(1, 7)]
         placement = {GroupId(gid): names[:3] for gid in range(3)} | {THREE: names[3:]}
-        cluster = SimCluster(Chance("levels"), nodes=6, groups=3, placement=placement)
+        cluster = SimCluster(RngStreams("levels"), nodes=6, groups=3, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
         transport = cluster.network.transport(Address("up"))
@@ -277,7 +277,7 @@ def test_each_transaction_kind_waits_for_its_feature_level() -> None:
     """Format 1 holds back all transactions, and format 2 those over several groups."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("three versions"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("three versions"), nodes=3, groups=2)
         clerk, _, upgrades = await mixed(cluster, {"n2": 2, "n3": 1})
         await clerk.put("warm", "")
         config = clerk._internals.config
@@ -308,7 +308,7 @@ def test_level_3_node_blocks_only_writes_that_keep_a_ttl() -> None:
     """A node that reads format 3 holds back writes that keep a TTL, but no other use of TTLs."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("format 4"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("format 4"), nodes=3, groups=2)
         clerk, _, upgrades = await mixed(cluster, {"n2": 3})
 
         await clerk.txn([], [Put(key, "1", ttl=600.0) for key in KEYS], timeout=3.0)

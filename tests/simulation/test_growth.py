@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
@@ -184,7 +184,7 @@ def test_replicas_spread_across_zones_despite_crashes(seed: int) -> None:
     async def main() -> None:
         placement = {gid: list(OLD) for gid in (CONTROLLER, FIRST)}
         cluster = SimCluster(
-            Chance(f"places/{seed}"), nodes=6, groups=2, placement=placement, heal=POLICY
+            RngStreams(f"places/{seed}"), nodes=6, groups=2, placement=placement, heal=POLICY
         )
         for name, zone in zip((*OLD, *NEW), "aabbcc", strict=True):
             cluster.nodes[name].location = f"eu/{zone}"

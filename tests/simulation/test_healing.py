@@ -69,7 +69,7 @@ def leads(cluster: SimCluster) -> dict[str, int]:
 def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     """n1 is the controller's bootstrap node and first leader, so its successor must replace it."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, seed)
         await asyncio.sleep(1.0)
         cluster.nodes[victim].crash()
@@ -91,11 +91,11 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
         )
         assert clients.acknowledged > 100
 
-    play(story, f"{seed}/{victim}")
+    play(scenario, f"{seed}/{victim}")
 
 
 def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
 
         await until(
@@ -109,7 +109,7 @@ def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
         ]
         assert max(held) - min(held) <= 1
 
-    play(story, "fewest")
+    play(scenario, "fewest")
 
 
 @pytest.mark.release
@@ -119,7 +119,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
     Losing all three of the six at once would cost a quorum.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "two")
         for gone in (["n2"], ["n2", "n3"], ["n2", "n3", "n4"]):
             cluster.nodes[gone[-1]].crash()
@@ -130,13 +130,13 @@ def test_cluster_heals_after_successive_node_losses() -> None:
             )
         await clients.stop_and_check()
 
-    play(story, "two")
+    play(scenario, "two")
 
 
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     """n4 and n5 are two of the three voters of groups 1 and 3, and a change needs a quorum."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for name in ("n4", "n5"):
             cluster.nodes[name].crash()
         await asyncio.sleep(GRACE + 10.0)
@@ -150,13 +150,13 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
         await until(lambda: is_replicated_without(cluster), 10.0, "they came back, and all is well")
         assert set(next_replica_ids(cluster).values()) == {4}, "no replica may be created"
 
-    play(story, "together")
+    play(scenario, "together")
 
 
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
     """The empty n7 is the replacement, but is paused and cannot catch up before n3 returns."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
         cluster.nodes["n7"].pause()
@@ -176,11 +176,11 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
         ]
         assert done.endswith("n3 is back")
 
-    play(story, "returns", nodes=7, groups=1)
+    play(scenario, "returns", nodes=7, groups=1)
 
 
 def test_dead_replacement_node_is_replaced_by_another() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
         cluster.nodes["n7"].crash()
@@ -189,14 +189,14 @@ def test_dead_replacement_node_is_replaced_by_another() -> None:
             lambda: is_replicated_without(cluster, "n3", "n7"), 2 * (GRACE + BOUND), "whole"
         )
 
-    play(story, "successor dies", nodes=7, groups=1)
+    play(scenario, "successor dies", nodes=7, groups=1)
 
 
 @pytest.mark.slow
 def test_node_returning_after_replacement_drops_its_replicas() -> None:
     """Its replicas were replaced, so it deletes them and becomes a spare."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         late = cluster.nodes["n2"]
         late.crash()
         await until(
@@ -213,14 +213,14 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
 
         assert all("n2" in voters(cluster, gid) for gid in cluster.placement)
 
-    play(story, "too late")
+    play(scenario, "too late")
 
 
 @pytest.mark.release
 def test_a_flapping_node_is_left_alone() -> None:
     """The node is repeatedly down for most of the grace period, and up only briefly in between."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "flaps")
         ids = next_replica_ids(cluster)
         for _ in range(8):
@@ -233,14 +233,14 @@ def test_a_flapping_node_is_left_alone() -> None:
         assert next_replica_ids(cluster) == ids, "no replica may be created"
         await clients.stop_and_check()
 
-    play(story, "flaps")
+    play(scenario, "flaps")
 
 
 @pytest.mark.slow
 def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     """The controller's leader cannot reach n5, but the leader of n5's groups can."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         ids = next_replica_ids(cluster)
         cluster.network.isolate(
             cluster.nodes["n5"].address, [cluster.nodes[n].address for n in ("n1", "n2", "n3")]
@@ -256,7 +256,7 @@ def test_node_partitioned_only_from_controller_is_not_dead() -> None:
         assert found["n5"] == "suspect"
         assert {health for name, health in found.items() if name != "n5"} == {"alive"}
 
-    play(story, "cut off")
+    play(scenario, "cut off")
 
 
 @pytest.mark.release
@@ -267,7 +267,7 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
     partition heals.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "partition")
         at = controller(cluster)
         others = [node.address for node in cluster.nodes.values()]
@@ -281,14 +281,14 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
         await until(lambda: is_replicated_without(cluster, str(at.name)), BOUND, "still so")
         await clients.stop_and_check()
 
-    play(story, "partition")
+    play(scenario, "partition")
 
 
 @pytest.mark.slow
 def test_paused_controller_leader_restarts_failure_detection() -> None:
     """The leader sees twice the grace period pass in an instant, although no node was silent."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(GRACE)
         ids = next_replica_ids(cluster)
         for node in cluster.nodes.values():
@@ -301,14 +301,14 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
         await until(lambda: is_replicated_without(cluster), BOUND, "whole")
         assert next_replica_ids(cluster) == ids, "no replica may be created"
 
-    play(story, "stood still")
+    play(scenario, "stood still")
 
 
 @pytest.mark.slow
 def test_orphaned_learner_is_removed() -> None:
     """An operator's command crashed after the leader's response, before it created the replica."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node = cluster.leader(GroupId(1))
         assert node is not None and node.host is not None
         node.host.replicas[GroupId(1)].change_members(add=[(cluster.nodes["n1"].name, "n1")])
@@ -322,14 +322,14 @@ def test_orphaned_learner_is_removed() -> None:
             "the operator must get time to create the replica"
         )
 
-    play(story, "orphan")
+    play(scenario, "orphan")
 
 
 @pytest.mark.slow
 def test_healer_does_not_cancel_operator_replacement() -> None:
     """The operator replaces the live n4, which the healer must not treat as having returned."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         gid = GroupId(1)
         node = cluster.leader(gid)
         assert node is not None and node.host is not None
@@ -347,12 +347,12 @@ def test_healer_does_not_cancel_operator_replacement() -> None:
         await assert_holds_for(2 * GRACE, lambda: next_replica_ids(cluster) == ids, "and stays so")
         assert str(leaving.node) not in voters(cluster, gid)
 
-    play(story, "operator")
+    play(scenario, "operator")
 
 
 @pytest.mark.release
 def test_leaders_are_colocated_after_full_restart() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for node in list(cluster.nodes.values()):
             node.kill()
         for node in list(cluster.nodes.values()):
@@ -367,14 +367,14 @@ def test_leaders_are_colocated_after_full_restart() -> None:
         await assert_holds_for(30.0, lambda: leads(cluster) == counts, "nobody hands anything on")
         await clerk.put("key", "value")
 
-    play(story, "gather", nodes=3, groups=5)
+    play(scenario, "gather", nodes=3, groups=5)
 
 
 @pytest.mark.release
 def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
     """Leadership must not keep rotating among the nodes."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(30.0)
         ids, counts = next_replica_ids(cluster), leads(cluster)
         calls = cluster.network.counts.calls
@@ -388,7 +388,7 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
             "expected only a watch per 2 s, a heartbeat per second and a controller lookup per 10 s"
         )
 
-    play(story, "quiet")
+    play(scenario, "quiet")
 
 
 @pytest.mark.release
@@ -400,7 +400,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
     end, every group has three voters on live nodes and no membership change in progress.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         rng = Random(f"healing/{seed}")
         clients = Clients(cluster, seed)
         names = list(cluster.nodes)
@@ -444,7 +444,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
         await clients.stop_and_check()
         assert clients.acknowledged > 200
 
-    play(story, f"random/{seed}")
+    play(scenario, f"random/{seed}")
 
 
 # Disks
@@ -452,7 +452,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
 
 @pytest.mark.release
 def test_node_with_full_disk_transfers_leadership() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         clients = Clients(cluster, "full")
         full = cluster.leader(GroupId(1))
@@ -469,12 +469,12 @@ def test_node_with_full_disk_transfers_leadership() -> None:
         full.space = None
         await clients.stop_and_check()
 
-    play(story, "full", nodes=3, groups=2)
+    play(scenario, "full", nodes=3, groups=2)
 
 
 @pytest.mark.slow
 def test_writes_are_rejected_while_all_disks_are_full() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         for node in cluster.nodes.values():
             node.space = DiskUsage(free=49, total=1000)
@@ -498,7 +498,7 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
         await asyncio.sleep(2.0)
         await clerk.put("key", "lifted by itself")
 
-    play(story, "all full", nodes=3, groups=1)
+    play(scenario, "all full", nodes=3, groups=1)
 
 
 @pytest.mark.slow
@@ -508,7 +508,7 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
     Clients wait for one or two leadership transfers, and not for the slow disk.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         clients = Clients(cluster, "slow")
         await asyncio.sleep(2.0)
         slow = cluster.leader(GroupId(1))
@@ -529,14 +529,14 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
         await until(lambda: is_replicated_without(cluster), 20.0, "it catches up")
         await clients.stop_and_check()
 
-    play(story, "slow", nodes=3, groups=2)
+    play(scenario, "slow", nodes=3, groups=2)
 
 
 @pytest.mark.slow
 def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
     """The controller's leader is killed at intervals shorter than the grace period."""
 
-    async def story(cluster: SimCluster, _: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, _: Clerk, admin: ControllerClient) -> None:
         dead = next(name for name in ("n4", "n5") if name in voters(cluster, GroupId(1)))
         cluster.nodes[dead].crash()
         for _ in range(10):
@@ -551,4 +551,4 @@ def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
         raise AssertionError(f"{dead} still counts")
 
     placement = {CONTROLLER: ["n1", "n2", "n3"], GroupId(1): ["n4", "n5", "n6"]}
-    play(story, "heirs", nodes=7, groups=1, placement=placement)
+    play(scenario, "heirs", nodes=7, groups=1, placement=placement)

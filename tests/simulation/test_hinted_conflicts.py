@@ -51,7 +51,7 @@ async def deliver_all(sides: Sides) -> None:
 def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
     key: bytes, value: bytes | None
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.keeper.write(b"{%s}session" % key, b"opens one", 5)
         sides.cluster.network.retransmits = True
@@ -71,11 +71,11 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         assert await sides.values(key) == (b"newer", [value or b""])
         assert await deletions(sides, key) == [value is None]
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.there.put(OLD, "rum")
         assert sides.keeper.peek(OLD).value == b"tea"
@@ -83,11 +83,11 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
         assert (await sides.here._internals.write_with_handoff(OLD, "gin")).version > 0
         assert await sides.values(OLD) == (b"gin", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_contended_key_is_still_written_through_its_group() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         async def hammer() -> None:
             while True:
                 await sides.there.put(OLD, "theirs")
@@ -101,13 +101,13 @@ def test_contended_key_is_still_written_through_its_group() -> None:
         await asyncio.wait(others)
         assert await sides.there.copies(OLD) == []
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_an_unconditional_attempt_is_never_reported_as_hinted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.keeper.write(OLD, b"opens a session", 5)
         monkeypatch.setattr(shardkv.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
@@ -118,7 +118,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
             await sides.keeper.write(OLD, b"late", 1)
         assert sides.keeper.status().keys == 0
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 # A client's own writes
@@ -138,7 +138,7 @@ OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 @pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("first", OWN_WRITES)
 def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv, writes = sides.here, {OLD: b"second", NEW: None, b"cart/9": b"second"}
         for key in reversed(writes):
             await OWN_WRITES[first](kv, key)
@@ -155,7 +155,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
         for key, value in writes.items():
             assert await sides.values(key) == (value, [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.quick_cases(3)
@@ -165,7 +165,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
 def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
     key: bytes, values: tuple[bytes | None, bytes | None], stays_down: str
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv, nodes = sides.here, sides.cluster.nodes
         await isolate_every_node(sides)
         for name, value in zip(("n1", "n2"), values, strict=True):
@@ -179,12 +179,12 @@ def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
         await deliver_all(sides)
         assert await sides.values(key) == (values[1], [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("is_hinted", [False, True], ids=["applied", "hinted"])
 def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         if is_hinted:
             await isolate_every_node(sides)
@@ -197,14 +197,14 @@ def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) 
         await deliver_all(sides)
         assert await sides.values(OLD) == (b"tea, milk, rum", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("consistency", ["one", "linearizable"])
 def test_client_does_not_supersede_own_write_that_its_read_missed(
     consistency: str,
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await sides.partition()
         assert await kv._internals.write_with_handoff(OLD, "tea, milk") == KEPT
@@ -219,11 +219,11 @@ def test_client_does_not_supersede_own_write_that_its_read_missed(
         await deliver_all(sides)
         assert await sides.values(OLD) == (b"gin, rum", [b"tea, milk"])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_client_does_not_supersede_later_write_of_another_client() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")
         await sides.partition()
         await sides.there.put(OLD, "theirs")
@@ -232,18 +232,18 @@ def test_client_does_not_supersede_later_write_of_another_client() -> None:
         await sides.heal()
         assert await sides.values(OLD) == (b"theirs", [b"second"])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_concurrent_writes_of_one_client_each_get_their_own_version() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         puts = [sides.here.put(OLD, b"%d" % at, consistency="one") for at in range(12)]
         versions = await asyncio.gather(*puts)
 
         assert len(set(versions) - {0}) == len(puts)
         assert await sides.values(OLD) == (b"%d" % versions.index(max(versions)), [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 # Deletes
@@ -266,7 +266,7 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("how", DELETES)
 def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.partition()
         assert await sides.here._internals.write_with_handoff(NEW, "salt") == KEPT
         assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
@@ -277,14 +277,14 @@ def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
         assert await sides.values(NEW) == (None, [b"salt"])
         assert await sides.values(b"{cart/8}x") == (b"x", []), "the same shard, but another key"
 
-    run_scenario(story, keeps=("cart/", "{cart/"))
+    run_scenario(scenario, keeps=("cart/", "{cart/"))
 
 
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
     has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.there.delete(OLD)
         await asyncio.sleep(3)
         cluster = sides.cluster
@@ -301,11 +301,11 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
         await sides.heal()
         assert await sides.values(OLD) == (b"again", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.partition()
         assert await sides.here._internals.write_with_handoff(OLD, None) == KEPT
         await sides.there.put(OLD, "rum")
@@ -317,11 +317,11 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
         await merge_seen(sides.there, OLD, None, None)
         assert await sides.values(OLD) == (b"rum", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.partition()
         await sides.here.delete(OLD, consistency="one")
         await sides.here.put(NEW, "", consistency="one")
@@ -332,14 +332,14 @@ def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None
         assert await sides.values(OLD) == (None, [])
         assert await deletions(sides, NEW) == [False]
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 # Handoff and shutdown
 
 
 def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         keeper = sides.keeper
         await sides.partition()
         await keeper.write(OLD, b"ours", 5)
@@ -354,11 +354,11 @@ def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
         value, siblings = await sides.values(OLD)
         assert value == b"theirs" and b"ours again" in siblings
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv, keeper = sides.here, sides.keeper
         await kv.put(OLD, "first", consistency="one")
         in_flight = asyncio.create_task(keeper.write(NEW, b"salt", 5))
@@ -376,14 +376,14 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
             )
         assert refusal.value.code == "UNAVAILABLE"
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 # Shard moves and upgrades
 
 
 def test_tombstones_move_with_their_shard() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.partition()
         assert await sides.here._internals.write_with_handoff(NEW, "salt") == KEPT
         assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
@@ -398,11 +398,11 @@ def test_tombstones_move_with_their_shard() -> None:
         assert await sides.values(NEW) == (None, [b"salt"])
         assert await sides.values(b"{cart/8}x") == (b"x", [])
 
-    run_scenario(story, keeps=("cart/", "{cart/"), groups=2)
+    run_scenario(scenario, keeps=("cart/", "{cart/"), groups=2)
 
 
 def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         assert {machine.level for machine in sides.cluster.machines(1)} == {4}
         assert await sides.here.put("cart/9", "rum", consistency="one") > 0
         await sides.partition()
@@ -415,11 +415,11 @@ def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
         assert await sides.values(NEW) == (b"salt", [])
         assert await sides.values(b"cart/9") == (None, [])
 
-    run_scenario(story, older="n3")
+    run_scenario(scenario, older="n3")
 
 
 def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await crash_after_delivery(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)
 
@@ -427,4 +427,4 @@ def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
         await sides.heal()
         assert await sides.values(NEW) == (None, [b"salt"])
 
-    run_scenario(story, older="n3")
+    run_scenario(scenario, older="n3")

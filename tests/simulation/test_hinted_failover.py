@@ -44,7 +44,7 @@ async def deliver_in_order(sides: Sides, *names: str) -> None:
 def test_abandoned_request_does_not_lose_another_clients_write(
     order: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv, keeper, arrives = sides.here, sides.keeper, asyncio.Event()
         write, late = keeper.write, list[asyncio.Task[object]]()
 
@@ -70,14 +70,14 @@ def test_abandoned_request_does_not_lose_another_clients_write(
         value, siblings = await sides.values(OLD)
         assert {value, *siblings} == {b"abandoned", b"retried"}, "n1's last write has to arrive"
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
 def test_client_supersedes_own_write_that_replaced_another_clients(
     order: tuple[str, str],
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await isolate_every_node(sides)
         assert await sides.there._internals.write_with_handoff(OLD, "theirs") == KEPT
         assert await sides.here._internals.write_with_handoff(OLD, "first") == KEPT
@@ -88,7 +88,7 @@ def test_client_supersedes_own_write_that_replaced_another_clients(
         await deliver_in_order(sides, *order)
         assert await sides.values(OLD) == (b"second", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.quick_cases(2)
@@ -97,7 +97,7 @@ def test_client_supersedes_own_write_that_replaced_another_clients(
 def test_client_reads_its_last_write_after_partial_delivery(
     first: bytes | None, has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await isolate_every_node(sides)
         for name, value in (("n1", first), ("n2", b"second")):
@@ -113,11 +113,11 @@ def test_client_reads_its_last_write_after_partial_delivery(
         await deliver_in_order(sides, "n2")
         assert await sides.values(OLD) == (b"third", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await kv.put(OLD, "first", consistency="one")
         own = kv._hints.hint_nodes.own_writes
@@ -127,12 +127,12 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
 
         assert await kv.get(OLD, consistency="one") == b"applied"
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
 def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes | None) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv, keepers = sides.here, [keeper_of(sides, name) for name in sides.cluster.nodes]
         await sides.there.put(OLD, "first")
         await asyncio.sleep(1)
@@ -150,11 +150,11 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
         await deliver_in_order(sides, "n1")
         assert await sides.values(OLD) == (b"third", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_failed_hinted_write_does_not_block_later_writes() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         keeper = sides.keeper
         keeper._has_disk_space = lambda: False
         await sides.partition(0)
@@ -164,14 +164,14 @@ def test_failed_hinted_write_does_not_block_later_writes() -> None:
 
         assert (await keeper.write(OLD, b"rum", 5)).status is HintedStatus.DONE
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(("key", "before"), [(OLD, b"tea"), (NEW, None)], ids=["present", "absent"])
 def test_isolated_node_reads_and_hints_key_locked_by_transaction(
     key: bytes, before: bytes | None
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         async def submit(command: OpenSession | Prepare) -> tuple[int, ...]:
             leader = next(server for server in sides.cluster.servers(1) if server.rsm.is_leader)
             return (await leader.rsm.submit(encode(command))).facts
@@ -197,11 +197,11 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
         await sides.heal()
         assert await sides.values(key) == (b"gin", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         by_shard = {sides.keeper._routing(key): key for key in (b"cart/a%d" % n for n in range(20))}
         keys, config = [*by_shard.values()], sides.there.config
         assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
@@ -214,11 +214,11 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         await sides.heal()
         assert [await sides.values(key) for key in keys] == [(None, [b"salt"])] * 2
 
-    run_scenario(story, groups=2)
+    run_scenario(scenario, groups=2)
 
 
 def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         keys = (NEW, b"{cart/8}x")
         await sides.partition()
         for key in keys:
@@ -237,11 +237,11 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
             assert len(states) == 1
 
     compaction = CompactionConfig(log_entries_max=20, keep_entries=5)
-    run_scenario(story, keeps=("cart/", "{cart/"), compaction=compaction)
+    run_scenario(scenario, keeps=("cart/", "{cart/"), compaction=compaction)
 
 
 def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         cluster = sides.cluster
         leader = cluster.leader(cluster.gids[0])
         assert leader is not None
@@ -254,4 +254,4 @@ def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
 
         assert written.status is HintedStatus.DONE
 
-    run_scenario(story)
+    run_scenario(scenario)

@@ -11,7 +11,7 @@ import pytest
 import shardkv.hinted_handoff.queue
 import shardkv.hinted_handoff.view
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
-from shardkv.client.siblings import SIBLINGS_MAX, NotAllSeen, merge_seen, read_siblings
+from shardkv.client.siblings import SIBLINGS_MAX, SiblingsChanged, merge_seen, read_siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
@@ -29,7 +29,7 @@ def test_no_hinted_write_is_silently_lost(seed: int) -> None:
 
 
 def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         here, there, clock = sides.here, sides.there, asyncio.get_running_loop().time
         await sides.partition()
         began = clock()  # this client has no configuration yet
@@ -48,16 +48,16 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
         await there.put(before.copies[0].key, "tea, milk, salt")
         with pytest.raises(CheckFailed):
             await there.merge("cart/7", "all", before.copies)
-        with pytest.raises(NotAllSeen):
+        with pytest.raises(SiblingsChanged):
             await merge_seen(there, b"cart/7", b"all", before.seen)
         await merge_seen(there, b"cart/7", b"all", (await read_siblings(there, b"cart/7")).seen)
         assert await sides.values(b"cart/7") == (b"all", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         here = sides.here
         await sides.partition()
 
@@ -72,11 +72,11 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
                 await write
         assert sides.keeper.status().keys == 0
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         clock = asyncio.get_running_loop().time
         await sides.partition()
         await sides.there.put("cart/7", "rum", consistency="one")
@@ -86,22 +86,22 @@ def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
         assert await sides.there.put("cart/7", "gin", consistency="one") > 0
         assert clock() - began < 0.2
 
-    run_scenario(story, keeps=())
+    run_scenario(body, keeps=())
 
 
 def test_hinted_write_is_durable_before_it_is_acknowledged() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition()
 
         assert (await sides.keeper.write(b"cart/8", b"salt", 5)).status is HintedStatus.HINTED
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
         assert [held and held.head.value for held in map(decode_hints, rows)] == [b"salt"]
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition()
         assert await sides.here._internals.write_with_handoff("cart/8", "salt") == KEPT
         sides.n1.crash()
@@ -113,23 +113,23 @@ def test_isolated_node_keeps_keys_and_hints_across_restart() -> None:
         assert await sides.values(b"cart/7") == (None, [])
         assert await sides.values(b"cart/8") == (b"salt", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 @pytest.mark.slow
 def test_redelivered_hinted_write_is_deduplicated() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await crash_after_delivery(sides)
 
         await sides.n1.start()
         await sides.heal()
         assert await sides.values(b"cart/8") == (None, [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_redelivery_after_session_expiry_does_not_resurrect_key() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await crash_after_delivery(sides)
         await asyncio.sleep(3 * IDLE_SECONDS)
 
@@ -137,11 +137,11 @@ def test_redelivery_after_session_expiry_does_not_resurrect_key() -> None:
         await sides.heal()
         assert await sides.values(b"cart/8") == (None, [b"salt"])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_cancelled_write_is_not_delivered_later() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition(0)  # n1 has not yet noticed the partition
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(sides.keeper.write(b"cart/7", b"late", 10), 0.3)
@@ -150,12 +150,12 @@ def test_cancelled_write_is_not_delivered_later() -> None:
         await sides.heal()
         assert await sides.values(b"cart/7") == (b"tea", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("key", [b"cart/7", b"cart/8"], ids=["there", "absent"])
 def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         here = sides.here
         await sides.partition(6)
         await sides.heal()  # n1 is now a follower, so it responds to a write before applying it
@@ -170,7 +170,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
         await sides.heal()
         assert await sides.values(key) == (b"milk, rum", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_hinted_write_does_not_replace_value_it_could_not_read(
@@ -178,7 +178,7 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
 ) -> None:
     monkeypatch.setattr(shardkv.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
 
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition(6)
         await sides.heal()
         await sides.keeper.write(b"cart/7", b"tea", 5)  # it finds the leader
@@ -191,11 +191,11 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
         await sides.heal()
         assert await sides.values(b"cart/7") == (b"tea, milk", [b"tea, rum"])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_node_sees_delete_of_key_that_it_wrote() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.here._internals.write_with_handoff("cart/8", "salt")
         await sides.there.delete("cart/8")
         await asyncio.sleep(1)
@@ -206,13 +206,13 @@ def test_node_sees_delete_of_key_that_it_wrote() -> None:
         await sides.heal()
         assert await sides.values(b"cart/8") == (b"pepper", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_node_without_replica_expires_its_cached_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
         await sides.here._internals.write_with_handoff("cart/8", "salt")
         assert await sides.here.get("cart/8", consistency="one") == b"salt"
@@ -221,11 +221,11 @@ def test_node_without_replica_expires_its_cached_write(
         await asyncio.sleep(1)
         assert await sides.here.get("cart/8", consistency="one") is None
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_continuously_written_key_is_still_handed_off() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition()
         await sides.here._internals.write_with_handoff("cart/7", "0")
         await sides.there.put("cart/7", "theirs")
@@ -237,24 +237,24 @@ def test_continuously_written_key_is_still_handed_off() -> None:
         value, copies = await sides.values(b"cart/7")
         assert (value, set(copies)) == (b"ours", {b"ours"})
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(2 * SIBLINGS_MAX + 1)}
         await sides.there.put_many(many)
 
         assert (await merge_seen(sides.there, b"cart/7", b"all", None))[1] == len(many)
         assert await sides.values(b"cart/7") == (b"all", [])
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shardkv.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
 
-    async def story(sides: Sides) -> None:
+    async def body(sides: Sides) -> None:
         await sides.partition()
         await sides.here.put("cart/7", "rum", consistency="one")
 
@@ -262,7 +262,7 @@ def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> No
             await sides.here.put("cart/8", "salt", consistency="one")
         assert await sides.here._internals.write_with_handoff("cart/7", "gin") == KEPT
 
-    run_scenario(story)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(

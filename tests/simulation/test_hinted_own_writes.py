@@ -12,7 +12,7 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
-from shardkv.errors import NotLoggedIn, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.errors import OutcomeUnknown, ShardKVError, Unauthenticated, Unavailable
 from shardkv.protocol.hinted_handoff import HINT_2, HINT_STATUS
 from tests.support.hinted import KEPT, Sides, run_scenario
 
@@ -55,7 +55,7 @@ async def deliver(sides: Sides) -> None:
 def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(
     key: bytes, value: bytes | None, timeout: float
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await strand_on_n1(sides, key, value)
 
@@ -64,11 +64,11 @@ def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(
         await deliver(sides)
         assert await sides.values(key) == (b"second", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.here.put(OLD, "ours", consistency="one")
         sides.n1.pause()
         await sides.there.put(OLD, "theirs")
@@ -76,11 +76,11 @@ def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
         assert await sides.here.get(OLD, consistency="one", timeout=TIMEOUT_SECONDS) == b"theirs"
         sides.n1.resume()
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await strand_on_n1(sides, NEW, b"salt")
         with unresponsive(sides):
             found = await sides.here.get_many([NEW, OLD], consistency="one")
@@ -88,14 +88,14 @@ def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
         assert found == {NEW: b"salt", OLD: b"tea"}
         await deliver(sides)
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
 def test_write_does_not_overtake_own_hinted_write(
     value: bytes | None,
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await strand_on_n1(sides, OLD, b"first")
         await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
@@ -110,11 +110,11 @@ def test_write_does_not_overtake_own_hinted_write(
         await deliver(sides)
         assert await sides.values(OLD) == (value, [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_late_response_does_not_suspend_node_discovery() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         kv = sides.here
         await strand_on_n1(sides, OLD, b"first")
         slow = asyncio.create_task(kv.get(NEW, consistency="one"))
@@ -127,11 +127,11 @@ def test_late_response_does_not_suspend_node_discovery() -> None:
         await sides.heal()
         assert await sides.values(OLD) == (b"second", [])
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         transport = sides.cluster.network.transport(Address("newcomer"))
         controller = ControllerClient(transport, [sides.n1.address], Random(1))
         kv = Clerk(transport, controller, rng=Random(2), nodes=lambda: controller.endpoints)
@@ -145,11 +145,11 @@ def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> Non
         await kv.close()
         await controller.close()
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")
         with unresponsive(sides):
             writing = asyncio.create_task(
@@ -160,11 +160,11 @@ def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
             with pytest.raises(ShardKVError, match="closed"):
                 await asyncio.wait_for(writing, 1)
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_a_rejected_login_is_not_mistaken_for_unresponsive_nodes() -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         async def reject(_: bytes) -> bytes:
             raise Refused("UNAUTHENTICATED", "the token was revoked")
 
@@ -174,12 +174,12 @@ def test_a_rejected_login_is_not_mistaken_for_unresponsive_nodes() -> None:
             assert node.assembly is not None
             node.assembly.transport.serve(HINT_STATUS, reject)
 
-        with pytest.raises(NotLoggedIn):
+        with pytest.raises(Unauthenticated):
             await sides.here.get(OLD, consistency="one")
-        with pytest.raises(NotLoggedIn):
+        with pytest.raises(Unauthenticated):
             await sides.here.put(OLD, "second", consistency="one")
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 async def read_through_n2_without_a_replica(
@@ -210,7 +210,7 @@ async def read_through_n2_without_a_replica(
 def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
     has_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(sides: Sides) -> None:
+    async def scenario(sides: Sides) -> None:
         queue = sides.cluster.nodes["n2"].hint_queue
         assert queue is not None
         if has_written:
@@ -225,4 +225,4 @@ def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
 
         assert await read_through_n2_without_a_replica(sides, NEW, monkeypatch) == b"salt"
 
-    run_scenario(story)
+    run_scenario(scenario)

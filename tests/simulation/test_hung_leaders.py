@@ -8,7 +8,7 @@ import pytest
 from labrpc.sim.network import Faults
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.seeds import some
 
 LAG_SECONDS = 1.5
@@ -40,7 +40,7 @@ def hang(cluster: SimCluster, key: bytes, how: str = "pause") -> Callable[[], No
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         kv = client(world)
         await world.kv.put("config/a", "old")
         watches = [await kv.watch("config/"), await kv.watch("config/")]
@@ -57,12 +57,12 @@ def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
                 await asyncio.sleep(0.05)
         back()
 
-    played(story, gateways=0, seed=seed)
+    run_with_gateways(scenario, gateways=0, seed=seed)
 
 
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         held = await world.kv.lock("job", ttl=600).acquire()
         lock = client(world).lock("job", wait=None, ttl=600)
         waiting = asyncio.ensure_future(lock.acquire())
@@ -74,12 +74,12 @@ def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
         back()
         await lock.end(is_failing=False)
 
-    played(story, gateways=0, seed=seed)
+    run_with_gateways(scenario, gateways=0, seed=seed)
 
 
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         worker = world.client(0)
         worker.send("BLPOP jobs 0")
         await asyncio.sleep(1)
@@ -89,13 +89,13 @@ def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
         assert await worker.next(LAG_SECONDS + 2) == ["jobs", "one"]
         back()
 
-    played(story, seed=seed)
+    run_with_gateways(scenario, seed=seed)
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("node", range(3))
 def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         subscriber = world.client(0)
         await subscriber.ask("SUBSCRIBE news")
         await asyncio.sleep(1)
@@ -105,13 +105,13 @@ def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
         assert await subscriber.next(LAG_SECONDS) == ["message", "news", "hello"]
         hung.resume()
 
-    played(story)
+    run_with_gateways(scenario)
 
 
 def measured(during: Callable[[World, Clerk], Awaitable[None]]) -> int:
     """Return the number of change-feed calls of 20 idle watches while `during` runs."""
 
-    async def story(world: World) -> int:
+    async def scenario(world: World) -> int:
         kv, calls = client(world), world.cluster.network.counts.calls_by_method
         watches = [await kv.watch(f"{number}/") for number in range(20)]
         await asyncio.sleep(2)
@@ -120,7 +120,7 @@ def measured(during: Callable[[World, Clerk], Awaitable[None]]) -> int:
         assert not any(watch.failure for watch in watches)
         return calls["news"] - before
 
-    return played(story, gateways=0)
+    return run_with_gateways(scenario, gateways=0)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, VirtualLoop, run
 from raft.core.config import RaftConfig
 from raft.disk.state_snapshots import Capture
@@ -28,7 +28,7 @@ from simulator.convergence import check_clean_shutdown
 from simulator.history import History, Kind, Operation
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 from tests.shardkv.migration.test_migration_model import half_a_batch
@@ -43,7 +43,7 @@ def until_broken(seeds: Sequence[int], config: ScenarioConfig) -> str:
     for seed in seeds:
         try:
             play(f"teeth/{seed}", config)
-        except Played as error:
+        except RunFailed as error:
             return error.invariant
     return ""
 
@@ -131,7 +131,7 @@ def test_wrongly_evaluated_version_condition_breaks_c12(
     monkeypatch.setattr(execution, "write", broken)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("teeth"), groups=1)
+        cluster = SimCluster(RngStreams("teeth"), groups=1)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(cluster.gids[0])])
@@ -207,7 +207,7 @@ def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
     """Once a client has read one key of a batch, no read may return the other key's older value."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("teeth"), groups=1)
+        cluster = SimCluster(RngStreams("teeth"), groups=1)
         oracle = cluster.oracle
         oracle.values_are_unique = True
         await cluster.start()
@@ -242,7 +242,7 @@ def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Wo
         await asyncio.get_running_loop().create_future()
 
     async def main() -> None:
-        cluster = SimCluster(Chance("teeth"), groups=1)
+        cluster = SimCluster(RngStreams("teeth"), groups=1)
         clerks = [cluster.client()[0]]
         config = WorkloadConfig(writes=0.0, batches=0.0)
         workload = kind(clerks, Random(1), config, History(), cluster.oracle, first_client=0)
@@ -263,7 +263,7 @@ def test_leaked_task_breaks_b8(monkeypatch: pytest.MonkeyPatch) -> None:
         return
 
     async def main() -> None:
-        cluster = SimCluster(Chance("leak"), groups=1)
+        cluster = SimCluster(RngStreams("leak"), groups=1)
         await cluster.start()
         await check_clean_shutdown(cluster, 1.0)
 
@@ -278,7 +278,7 @@ def test_paused_leader_is_frozen_and_then_replaced() -> None:
     """The group elects a new leader in just over E, which the old one learns when it resumes."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("pause"), groups=1)
+        cluster = SimCluster(RngStreams("pause"), groups=1)
         await cluster.start()
         gid = cluster.gids[0]
         clerk, admin = cluster.client()

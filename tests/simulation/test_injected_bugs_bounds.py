@@ -32,7 +32,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken, Observer
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.wait_graph import Wait, WaitGraph
 
 pytestmark = pytest.mark.release  # these test the checkers, which seldom change
@@ -141,7 +141,7 @@ def one_hand_over_at_a_time(patch: Patch) -> None:
 
     async def broken(self: TransferSource, request: PullRequest) -> PullReply:
         if self.machine.migrating_count > 1:
-            return PullReply(code=Code.OUT_OF_STEP)
+            return PullReply(code=Code.TRANSFER_MISMATCH)
         return await pull(self, request)
 
     patch.setattr(TransferSource, "pull", broken)
@@ -194,7 +194,7 @@ def test_injected_bug_breaks_its_invariant(
     for number in range(SEEDS):
         try:
             play(f"teeth/{number}", config)
-        except Played as failed:
+        except RunFailed as failed:
             assert failed.invariant in invariants
             return
     pytest.fail(f"{SEEDS} runs without it, and nothing noticed")
@@ -204,7 +204,7 @@ def test_flapping_nodes_break_l8_without_prevote(monkeypatch: Patch) -> None:
     """Each time a node reconnects, the terms that it accumulated depose the leader."""
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
-    with pytest.raises(Played, match=r"only .* were flapping") as failed:
+    with pytest.raises(RunFailed, match=r"only .* were flapping") as failed:
         for seed in range(4, 40):  # about one in ten fails
             play(f"teeth/{seed}", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
@@ -230,7 +230,7 @@ def test_disruptive_rejoining_node_breaks_l9(
     monkeypatch.setattr(Raft, "_record_leader_contact", broken)
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
-    with pytest.raises(Played, match=r"elections, although only .* rejoined") as failed:
+    with pytest.raises(RunFailed, match=r"elections, although only .* rejoined") as failed:
         play("teeth/L9/21", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
     assert failed.value.invariant == "L9"
@@ -244,7 +244,7 @@ def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
 
     monkeypatch.setattr(TransferSource, "pull", broken)
 
-    with pytest.raises(Played, match=r"the handler for shard\.pull failed: TypeError") as failed:
+    with pytest.raises(RunFailed, match=r"the handler for shard\.pull failed: TypeError") as failed:
         play("teeth/0", small("changes"))
 
     assert failed.value.invariant == "H1"

@@ -17,7 +17,7 @@ from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
-from tests.support.redis_cluster import Error, World, played
+from tests.support.redis_cluster import Error, World, run_with_gateways
 from tests.support.users import OPS, WRITER
 
 BAD = Answer(Code.BAD_COMMAND)
@@ -37,7 +37,7 @@ def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     commands = ["GET ?", "TTL ?", "EXISTS ?", "SET ? v", "INCR ?", "DEL ?", "EXPIRE ? 5"]
     commands += ["MGET good ?", "MSET good other ? v", "LPUSH ? v", "BLPOP ? 1", "RENAME good ?"]
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         careless, innocent = world.client(), world.client()
         await innocent.ask("SET good value")
         for command in commands:
@@ -51,13 +51,13 @@ def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
                 assert await careless.next() == "value", command
                 assert [await innocent.next() for _ in range(3)] == ["value", -1, "OK"], command
 
-    played(story, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("consistency", ["linearizable", "spread"])
 def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         clerk, key = world.ops, b"{a}good"
         await clerk.put(key, "")
 
@@ -75,14 +75,14 @@ def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None
         assert all(isinstance(error, InvalidArgument) for error in failed.values())
         assert await clerk.get(key) == b"x" * 10
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.quick_cases(2)
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("version", [-1, 2**64 - 1, 2**70])
 def test_a_bad_renewal_fails_alone(version: int) -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         clerk = world.ops
         good = await clerk.put("a", "1", ttl=60)
         bad, renewed, written = await asyncio.gather(
@@ -94,7 +94,7 @@ def test_a_bad_renewal_fails_alone(version: int) -> None:
         assert isinstance(bad, InvalidArgument)
         assert renewed == [] and isinstance(written, int)
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.parametrize("user", [OPS, WRITER], ids=lambda user: user.name)
@@ -104,7 +104,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 ) -> None:
     """Clients before 0.4.0 send such frames and do not split them when they are refused."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
         await world.ops.put_many({mine: "1", theirs: "2"})
         number, leader = world.leader_of(0)
@@ -137,7 +137,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
         with pytest.raises(Refused, match="key must be 1 to"):
             await call(kv.KV, kv.encode_frame(gid, 0, [kv.Get(b"")]))
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.patches
@@ -145,7 +145,7 @@ def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
     async def too_early(*_: object) -> NoReturn:
         raise Refused(kv.LEVEL_TOO_LOW, "a node runs an older version")
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         clerk = world.ops
         await clerk.put("a", "1", ttl=KEEP)
         for node in world.cluster.nodes.values():
@@ -157,4 +157,4 @@ def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
         with pytest.raises(Unavailable, match="older version"):
             await write
 
-    with_users(story)
+    with_users(scenario)

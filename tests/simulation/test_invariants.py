@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import simulator.bounds
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from labs.__main__ import main
 from raft.core.config import RaftConfig
@@ -123,7 +123,7 @@ def test_quorums_meet_detects_disjoint_quorums(
 
 def test_stale_read_breaks_c2_and_false_write_outcome_c4() -> None:
     async def main(kind: Kind) -> None:
-        cluster = SimCluster(Chance("teeth"), groups=1)
+        cluster = SimCluster(RngStreams("teeth"), groups=1)
         oracle = cluster.oracle
         oracle.values_are_unique = True
         await cluster.start()
@@ -201,7 +201,7 @@ OF_THE_LABS = {"mode", "empty_entry_at_start"}
 
 def test_random_knobs_vary_every_raft_limit() -> None:
     """A limit that no run reaches would leave the behavior at that limit untested."""
-    drawn = [Knobs.draw(Chance(seed).rng("knobs")).raft for seed in range(60)]
+    drawn = [Knobs.draw(RngStreams(seed).rng("knobs")).raft for seed in range(60)]
 
     for field in fields(RaftConfig):
         if field.name not in OF_THE_LABS:
@@ -210,9 +210,9 @@ def test_random_knobs_vary_every_raft_limit() -> None:
 
 
 def test_knobs_come_from_the_seed_alone_and_differ() -> None:
-    drawn = [Knobs.draw(Chance(seed).rng("knobs")) for seed in range(12)]
+    drawn = [Knobs.draw(RngStreams(seed).rng("knobs")) for seed in range(12)]
 
-    assert drawn == [Knobs.draw(Chance(seed).rng("knobs")) for seed in range(12)]
+    assert drawn == [Knobs.draw(RngStreams(seed).rng("knobs")) for seed in range(12)]
     assert len({knobs.compaction for knobs in drawn}) > 3
 
 
@@ -223,11 +223,11 @@ def test_the_observer_keeps_the_last_events_and_a_hash_of_all() -> None:
             observer.trace(f"event {number}")
         return observer.last[-1], len(observer.last), observer.trace_hash
 
-    last, kept, story = run(main())
+    last, kept, body = run(main())
 
     assert last == "0.000000 event 99"
     assert kept == 40
-    assert story == run(main())[2]
+    assert body == run(main())[2]
 
 
 @pytest.mark.release

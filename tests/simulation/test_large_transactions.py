@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.ports import Rows
 from shardkv.client.txn import large, transaction
@@ -58,7 +58,7 @@ def test_transfers_in_pieces_are_serializable_under_faults(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_conflicting_writers_are_atomic_under_moves_and_failovers(seed: int) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"large {seed}"), groups=2, nshards=4)
+        cluster = SimCluster(RngStreams(f"large {seed}"), groups=2, nshards=4)
         reader, admin = await cluster.bootstrap()
         trouble = asyncio.create_task(disrupt(cluster, admin, Random(seed)))
 
@@ -96,7 +96,7 @@ def abandoned_at(step: str) -> tuple[bytes | None, float]:
     """Cut a client off at a step. Return the keys' common value and how long they were locked."""
 
     async def main() -> tuple[bytes | None, float]:
-        cluster = SimCluster(Chance(f"large {step}"), nodes=3, groups=2, nshards=2)
+        cluster = SimCluster(RngStreams(f"large {step}"), nodes=3, groups=2, nshards=2)
         await cluster.start()
         clerk, admin = cluster.client()
         dead, _ = cluster.client()
@@ -152,7 +152,7 @@ def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
 @pytest.mark.slow
 def test_results_and_failures_refer_to_the_callers_positions() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("positions"), nodes=3, groups=1, nshards=1)
+        cluster = SimCluster(RngStreams("positions"), nodes=3, groups=1, nshards=1)
         clerk, _ = await cluster.bootstrap()
         adds = [Add(f"k{number % 300}", 1) for number in range(600)]
 
@@ -172,7 +172,7 @@ def test_results_and_failures_refer_to_the_callers_positions() -> None:
 
 def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("limits"), nodes=3, groups=1, nshards=2)
+        cluster = SimCluster(RngStreams("limits"), nodes=3, groups=1, nshards=2)
         clerk, _ = await cluster.bootstrap()
         value = bytes(600 * KIB)
 
@@ -194,7 +194,7 @@ def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
 @pytest.mark.slow
 def test_a_transaction_waits_for_the_feature_level_until_its_timeout() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("older"), nodes=3, groups=1, nshards=2)
+        cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)
         await cluster.start()
         upgrade = run_as_older(cluster.nodes["n2"], LARGE_FORMAT - 1)
         clerk, _ = await cluster.join_all()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
@@ -42,14 +42,14 @@ async def write(clerk: Clerk, count: int) -> None:
     await asyncio.gather(*(clerk.put(f"k{at}", b"v") for at in range(count)))
 
 
-def play(seed: int, story: Callable[[SimCluster, Clerk], Any], **more: Any) -> None:
+def play(seed: int, scenario: Callable[[SimCluster, Clerk], Any], **more: Any) -> None:
     async def main() -> None:
         cluster = SimCluster(
-            Chance(f"homes/{seed}"), nodes=3, groups=GROUPS, placement=SAME, nshards=24, **more
+            RngStreams(f"homes/{seed}"), nodes=3, groups=GROUPS, placement=SAME, nshards=24, **more
         )
         clerk, admin = await cluster.bootstrap()
         await write(clerk, 50)
-        await story(cluster, clerk)
+        await scenario(cluster, clerk)
         cluster.observer.finish()
         await clerk.close()
         await admin.close()
@@ -67,7 +67,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
 def test_groups_fail_over_to_the_same_node(seed: int) -> None:
     """The groups fail over together, so the last one has a leader as soon as the first."""
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
         assert leader_counts(cluster) == {"n1": len(cluster.placement)}
         home.crash()
@@ -79,14 +79,14 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
         )
         await write(clerk, 50)
 
-    play(seed, story)
+    play(seed, scenario)
 
 
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
     """The node stops under write load, so the most up-to-date follower differs between groups."""
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
         writing = asyncio.ensure_future(write(clerk, 400))
         await asyncio.sleep(0.004)
@@ -98,12 +98,12 @@ def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
         assert len(leader_counts(cluster)) == 1
         await writing
 
-    play(seed, story)
+    play(seed, scenario)
 
 
 @pytest.mark.slow
 def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         for gid in (2, 5, 7, 8):
             leader = cluster.leader(GroupId(gid))
             assert leader is not None and leader.host is not None
@@ -126,4 +126,4 @@ def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
         assert (most, gone) == (GROUPS, 1)
         await write(clerk, 50)
 
-    play(0, story, heal=POLICY)
+    play(0, scenario, heal=POLICY)

@@ -15,7 +15,7 @@ from labrpc.sim.network import HEALTHY
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
 from shardkv.client.recipes.lock_queue import _LOST, _SURE
-from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, Held, Lock
+from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLock, Lock
 from shardkv.errors import LockLost, LockTimeout
 from simulator.cluster import SimCluster
 from tests.simulation.test_locks import on_a_cluster
@@ -78,7 +78,7 @@ class Rival:
         await self._lock.end(is_failing=True)
 
 
-async def is_sure_throughout(held: Held, rival: Rival, seconds: float) -> bool:
+async def is_sure_throughout(held: HeldLock, rival: Rival, seconds: float) -> bool:
     """Return whether the holder stays sure of the lock for `seconds`.
 
     Once the rival has the lock, the holder must be unsure and must know that it has lost it.
@@ -116,7 +116,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
     """
     rng = Random(f"outages/{seed}")
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         lengths = [TTL * (number + rng.random()) / 6 for number in range(6)]
         for length in rng.sample(lengths, len(lengths)):
@@ -134,7 +134,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
             await lock.end(is_failing=True)
             await rival.leave()
 
-    on_a_cluster(story, seed=seed)
+    on_a_cluster(scenario, seed=seed)
 
 
 @pytest.mark.slow
@@ -143,7 +143,7 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
     """This holds wherever the outage starts between two renewals."""
     rng = Random("leases")
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lease(ttl=TTL) as lease:
             versions = {f"key {n}": await lease.put(f"key {n}", "x") for n in range(20)}
@@ -157,13 +157,13 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
             for key, version in versions.items():
                 assert (await other.get_row(key)).version == version
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
     """The holder permanently stops receiving responses."""
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         inside: list[str] = []
 
@@ -187,7 +187,7 @@ def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
             await first
         heal(cluster)
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.parametrize("wait", [8.0, None])
@@ -197,7 +197,7 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
     The failure to write the claim during that time is internal, and must not reach the caller.
     """
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lock("a"):  # opens a session, so that a claim can be in flight
             pass
@@ -214,18 +214,18 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
         async with asyncio.timeout(1), other.lock("a"):
             pass
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes more keys than a client may have in flight at once."""
     monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 300)
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lease(ttl=60) as lease:
             for first in range(0, 600, 100):
                 await asyncio.gather(*[lease.put(f"l/{first + n}", "x") for n in range(100)])
         assert [row async for row in other.list("l/")] == []
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)

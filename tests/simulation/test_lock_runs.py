@@ -13,7 +13,7 @@ from shardkv.errors import LockTimeout
 from shardkv.protocol.locks import QueueRequest, QueueStatus
 from shardkv.server import locks
 from shardkv.server.group import GroupServer
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Version
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
@@ -58,7 +58,7 @@ def names_no_claim(patch: pytest.MonkeyPatch) -> None:
 
     async def txn_with_home(
         self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
-    ) -> Done:
+    ) -> TxnResult:
         return await plain_txn(self, checks[1:], writes, timeout)
 
     patch.setattr(ClientInternals, "txn_with_home", txn_with_home)

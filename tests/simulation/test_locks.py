@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
-from shardkv.client.recipes.locks import RENEWALS, Held
+from shardkv.client.recipes.locks import RENEWALS, HeldLock
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
 from shardkv.protocol.locks import LockInfo, QueueStatus
 from shardkv.server.group import GroupServer
@@ -22,16 +22,16 @@ from tests.support.seeds import some
 
 
 def on_a_cluster(
-    story: Callable[[SimCluster, list[Clerk]], Awaitable[None]], *, seed: int = 1
+    scenario: Callable[[SimCluster, list[Clerk]], Awaitable[None]], *, seed: int = 1
 ) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"locks/{seed}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"locks/{seed}"), nodes=3, groups=2)
         await cluster.start()
         pairs = [cluster.client() for _ in range(4)]
         await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
         async with asyncio.timeout(60):  # wait until all nodes report support for these commands
             await pairs[0][0].put("first", "x", ttl=1, timeout=30)
-        await story(cluster, [clerk for clerk, _ in pairs])
+        await scenario(cluster, [clerk for clerk, _ in pairs])
         for clerk, controller in pairs:
             await clerk.close()
             await controller.close()
@@ -46,7 +46,7 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         inside: list[int] = []
         order: list[int] = []
         tokens: list[int] = []
@@ -67,7 +67,7 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
         assert tokens == sorted(tokens)
         assert await clerks[0].holder("stock") is None
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -78,7 +78,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
     waiting.
     """
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         loop = asyncio.get_running_loop()
 
         async def time_of(work: Awaitable[object]) -> float:
@@ -111,14 +111,14 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
         await asyncio.gather(*[client(clerk) for clerk in clerks])
         assert sorted(passed_on[4:])[7] < 1.25 * puts[4]
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
 def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     """This applies both to a new request for a lock and to a client that is already waiting."""
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
         loop = asyncio.get_running_loop()
         (shard,) = await one.shards_of(["{a}"])
@@ -144,7 +144,7 @@ def test_unresponsive_leader_delays_lock_only_briefly() -> None:
             pass
         cluster.network.heal()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_leader_reports_lock_queue_status() -> None:
@@ -153,7 +153,7 @@ def test_leader_reports_lock_queue_status() -> None:
     It stops waiting when it loses leadership.
     """
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
         for name in ("1", "2"):
             await one.put("{q}/" + name, "x", ttl=60)
@@ -172,7 +172,7 @@ def test_leader_reports_lock_queue_status() -> None:
         for server in leaders:
             server.rsm.on_leadership_change(True)
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def _servers(cluster: SimCluster) -> list[GroupServer]:
@@ -181,7 +181,7 @@ def _servers(cluster: SimCluster) -> list[GroupServer]:
 
 
 def test_lock_holder_can_be_queried() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lock("boss", value="n1") as held:
             found = await other.holder("boss")
@@ -195,11 +195,11 @@ def test_lock_holder_can_be_queried() -> None:
         async with other.lock("boss", wait=0):
             pass
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_lock_of_dead_holder_expires_after_ttl() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         await one.lock("a", ttl=5).acquire()
         loop = asyncio.get_running_loop()
@@ -208,13 +208,13 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
         async with other.lock("a", ttl=5):
             assert 4 < loop.time() - begun < 8
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_writes_through_a_lost_lock_are_fenced() -> None:
     """The claim is deleted manually. Fencing applies in whichever group owns the written key."""
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         lock = one.lock("stock")
         held = await lock.acquire()
@@ -238,11 +238,11 @@ def test_writes_through_a_lost_lock_are_fenced() -> None:
         assert await one.get("key 1") == b"yours"
         assert await one.get("key 0") == b"mine"
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_lock_loss_interrupts_the_with_block() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
 
         async def take_away() -> None:
@@ -257,7 +257,7 @@ def test_lock_loss_interrupts_the_with_block() -> None:
         await taking
         await asyncio.sleep(1)  # the task's cancellation was withdrawn
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 async def _take_away(clerk: Clerk, name: str) -> None:
@@ -270,18 +270,18 @@ async def _take_away(clerk: Clerk, name: str) -> None:
 def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None:
     """One task enters the block, and another works in it and exits it."""
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         lock = one.lock("a", ttl=8)
 
-        async def enter() -> Held:
+        async def enter() -> HeldLock:
             held = await lock.__aenter__()
             if not is_over:
                 entered.set_result(held)
                 await asyncio.sleep(30)
             return held
 
-        async def work(held: Held) -> None:
+        async def work(held: HeldLock) -> None:
             await held.put("x", "1")
             if not is_over:
                 held.interrupts(asyncio.current_task())
@@ -291,7 +291,7 @@ def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None
                 await lock.__aexit__(type(error), error, None)
                 raise
 
-        entered: asyncio.Future[Held] = asyncio.get_running_loop().create_future()
+        entered: asyncio.Future[HeldLock] = asyncio.get_running_loop().create_future()
         entering = asyncio.ensure_future(enter())
         working = asyncio.ensure_future(work(await (entering if is_over else entered)))
         await asyncio.sleep(1)
@@ -301,12 +301,12 @@ def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None
                 await working
         await entering
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
 def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         held = await one.lock("a", ttl=86_400).acquire()
         await asyncio.sleep(1)
@@ -316,7 +316,7 @@ def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
         async with asyncio.timeout(65):
             await held.lost.wait()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
@@ -330,7 +330,7 @@ def test_waiter_requeues_when_its_claim_is_deleted(
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a").acquire())
@@ -346,11 +346,11 @@ def test_waiter_requeues_when_its_claim_is_deleted(
         await held.release()
         await (await late).release()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_cancelled_waiter_leaves_the_queue() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a").acquire())
@@ -364,7 +364,7 @@ def test_cancelled_waiter_leaves_the_queue() -> None:
         async with asyncio.timeout(1):
             await behind
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -396,14 +396,14 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
             (end,) = await asyncio.gather(holding, return_exceptions=True)
             assert end is None or isinstance(end, asyncio.CancelledError | LockTimeout)
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         async with asyncio.timeout(600):
             await asyncio.gather(*[client(clerk) for clerk in clerks * 2])
         await asyncio.sleep(3)
         for name in "ab":
             assert [row async for row in clerks[0].list(f"{{{name}}}/lock/")] == []
 
-    on_a_cluster(story, seed=seed)
+    on_a_cluster(scenario, seed=seed)
 
 
 @pytest.mark.slow
@@ -413,7 +413,7 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
     If it leaked, it would block all others for a day, even unrenewed.
     """
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         async with one.lock("a"):
             pass
@@ -428,7 +428,7 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
                 pass
         assert steps > 1
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -439,7 +439,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
     A leaked claim would eventually be first in the queue and block all other clients.
     """
 
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a", wait=2, ttl=86_400).acquire())
@@ -452,13 +452,13 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
         async with asyncio.timeout(5), third.lock("a"):
             pass
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
     """Exiting must not wait for the TTL, which may be a day."""
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         async with asyncio.timeout(60):
             async with clerks[0].lock("a", ttl=86_400), clerks[1].lease(ttl=86_400) as lease:
                 await lease.put("b", "x")
@@ -467,11 +467,11 @@ def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
         for node in cluster.nodes.values():
             await node.start()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_lock_rejects_reentry_and_invalid_arguments() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         lock = clerks[0].lock("a")
         async with lock:
             with pytest.raises(InvalidArgument):
@@ -487,11 +487,11 @@ def test_lock_rejects_reentry_and_invalid_arguments() -> None:
         with pytest.raises(InvalidArgument):
             clerks[0].lock("a", value="x" * 5_000)
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
         async with one.lock("a") as held:
 
@@ -501,7 +501,7 @@ def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
             await asyncio.gather(*[held.transact(count, timeout=60) for _ in range(5)])
             assert await one.get("n") == b"5"
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
@@ -515,7 +515,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
             monkeypatch.setattr(f"shardkv.client.recipes.lock_queue.{bound}", kv_sure)
     found: list[float] = []
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         loop = asyncio.get_running_loop()
         held = await one.lock("a", ttl=10).acquire()
@@ -532,7 +532,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
         found.append(loop.time() - last)
         cluster.network.heal()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
     return found[0]
 
 
@@ -547,7 +547,7 @@ def test_partitioned_holder_is_unsure_before_lock_passes_on(
 def test_late_claim_reply_does_not_extend_lock_validity() -> None:
     """K5: the response to the claim is lost, and a repeated one arrives nine seconds later."""
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
         network, address = cluster.network, cluster.client_addresses[0]
         nodes = [node.address for node in cluster.nodes.values()]
@@ -566,11 +566,11 @@ def test_late_claim_reply_does_not_extend_lock_validity() -> None:
         assert not held.sure
         network.heal()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_lock_object_is_reusable_after_timeout() -> None:
-    async def story(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         lock = clerks[1].lock("a", wait=1)
         async with clerks[0].lock("a"):
             with pytest.raises(LockTimeout):
@@ -578,7 +578,7 @@ def test_lock_object_is_reusable_after_timeout() -> None:
         async with lock as held:
             assert held.sure
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -587,7 +587,7 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
     All others are lost.
     """
 
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         renew_ttls, nodes = (
             ClientInternals.renew_ttls,
             [node.address for node in cluster.nodes.values()],
@@ -607,11 +607,11 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
         assert not held.sure
         cluster.network.heal()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_nodes_report_holder_regardless_of_renewal_order() -> None:
-    async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         async with clerks[0].lock("a", ttl=5, value="holds") as held:
             waiting = asyncio.ensure_future(clerks[1].lock("a", ttl=60, value="waits").acquire())
             await asyncio.sleep(3)
@@ -622,4 +622,4 @@ def test_nodes_report_holder_regardless_of_renewal_order() -> None:
             assert seen == [LockInfo(b"a", b"holds", held.token, 1)]
         await waiting
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)

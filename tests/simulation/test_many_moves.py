@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from simulator.cluster import SimCluster
@@ -21,7 +21,7 @@ async def there_and_back(turns: int, keys: int) -> None:
 
     Some keys are overwritten during each migration.
     """
-    cluster = SimCluster(Chance("many moves"), groups=2)
+    cluster = SimCluster(RngStreams("many moves"), groups=2)
     await cluster.start()
     clerk, admin = cluster.client()
     number = await admin.join([cluster.joining(gid) for gid in cluster.gids])

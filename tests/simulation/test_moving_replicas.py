@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
@@ -76,10 +76,10 @@ class Operators:
         await self.do(lambda relocation: relocation.transfer_leadership(gid, node))
 
 
-Story = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
 
 
-def play(seed: object, story: Story, *, clients: int = 4) -> None:
+def play(seed: object, scenario: Scenario, *, clients: int = 4) -> None:
     """Run a scenario on six nodes, under client load whose history is checked.
 
     n1, n2 and n3 host the controller and group 2, and the other nodes host group 1.
@@ -87,7 +87,7 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
     history = History()
 
     async def main() -> None:
-        cluster = SimCluster(Chance(f"moving/{seed}"), groups=2, heal=BY_HAND)
+        cluster = SimCluster(RngStreams(f"moving/{seed}"), groups=2, heal=BY_HAND)
         await cluster.start()
         pairs = [cluster.client() for _ in range(clients)]
         number = await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
@@ -100,7 +100,7 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
             history,
         )
         asking = asyncio.get_running_loop().create_task(workload.run())
-        await story(cluster, Operators(cluster))
+        await scenario(cluster, Operators(cluster))
         workload.stop()
         await asking
         for key in workload.keys:
@@ -164,7 +164,7 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
     lost.
     """
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         rng = Random(f"moving/{seed}")
         loop = asyncio.get_running_loop()
         dead = seed % 2 == 1
@@ -197,14 +197,14 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
         await until(lambda: holds(cluster, "n2") == [], 20, "n2 drops what it was removed from")
         await until(lambda: holds(cluster, "n5") == [0, 1, 2], 5, "n5 holds it")
 
-    play(seed, story)
+    play(seed, scenario)
 
 
 @pytest.mark.slow
 def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
     """The node returns under its name with an empty disk, and must not reuse its lost voter IDs."""
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         node = cluster.nodes["n2"]
         groups = (GroupId(0), GroupId(2))
         before = {gid: cluster.voters(gid) for gid in groups}
@@ -224,14 +224,14 @@ def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
             assert lost not in [member.id for member in cluster.voters(gid)]
         await operators.replace("n2", "n2")  # there is nothing left to do
 
-    play("its own place", story)
+    play("its own place", scenario)
 
 
 @pytest.mark.slow
 def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
     """The controller moves too, and clients must find it from its original addresses."""
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         for old, new in (("n1", "n4"), ("n2", "n5"), ("n3", "n6")):
             await operators.replace(old, new)
         for old in ("n1", "n2", "n3"):
@@ -251,7 +251,7 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
         assert (await admin.newest()).config.number == 1
         await admin.close()
 
-    play("every replica", story)
+    play("every replica", scenario)
 
 
 @pytest.mark.slow
@@ -259,7 +259,7 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
 def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> None:
     """O4: n2 is replaced with both n5 and n6, concurrently with a transfer and a removal."""
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         ended = await asyncio.gather(
             operators.change(MemberChange(2, ("n5",), ("n2",))),
             operators.change(MemberChange(2, ("n6",), ("n2",))),
@@ -275,7 +275,7 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
         await until(lambda: voters(cluster, 2) == sorted(["n1", "n3", new]), 10, "one of them")
         assert voters(cluster, 0) == ["n1", "n3"]
 
-    play(f"wishes/{seed}", story)
+    play(f"wishes/{seed}", scenario)
 
 
 @pytest.mark.slow
@@ -287,7 +287,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
     voter afterward.
     """
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: voters(cluster, 2), 10, "a leader")
         await asyncio.sleep(2.0)
@@ -321,7 +321,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
         await cluster.nodes["n3"].start()
         await until(lambda: holds(cluster, "n3") == [], 20, "n3 is told")
 
-    play("quorum", story)
+    play("quorum", scenario)
 
 
 @pytest.mark.release
@@ -331,7 +331,7 @@ def test_directory_tracks_membership_monotonically() -> None:
     Duplicate reports from two leaders, and late reports, are therefore ordered consistently.
     """
 
-    async def story(cluster: SimCluster, operators: Operators) -> None:
+    async def scenario(cluster: SimCluster, operators: Operators) -> None:
         _, admin = cluster.client()
         seen: list[tuple[int, tuple[str, ...]]] = []
         for old, new in (("n1", "n4"), ("n2", "n5"), ("n4", "n1"), ("n5", "n2")):
@@ -360,7 +360,7 @@ def test_directory_tracks_membership_monotonically() -> None:
             )
         await admin.close()
 
-    play("directory", story)
+    play("directory", scenario)
 
 
 def test_wait_started_before_nodes_register_completes() -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.healing.cluster_view import HealPolicy
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 
 DEATHS = ScenarioConfig(seconds=30.0, also=("death",))
@@ -41,9 +41,9 @@ def test_healing_overlaps_shard_moves_and_controller_failover() -> None:
 
 @pytest.mark.release
 def test_same_seed_reproduces_the_run() -> None:
-    stories = [play("deaths/again", DEATHS)[0].trace_hash for _ in range(2)]
+    scenarios = [play("deaths/again", DEATHS)[0].trace_hash for _ in range(2)]
 
-    assert stories[0] == stories[1]
+    assert scenarios[0] == scenarios[1]
 
 
 @pytest.mark.release
@@ -51,7 +51,7 @@ def test_node_loss_without_healing_breaks_l13(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("simulator.scenario.POLICY", HealPolicy(heal=False))
     config = replace(DEATHS, topology="T1", faults=("crash",))
 
-    with pytest.raises(Played, match="every group to be fully replicated") as failed:
+    with pytest.raises(RunFailed, match="every group to be fully replicated") as failed:
         play("deaths/0", config)
 
     assert failed.value.invariant == "L13"

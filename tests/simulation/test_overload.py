@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.config import RaftConfig
 from raft.host.rsm import ReplicatedStateMachine
@@ -24,7 +24,7 @@ from simulator.history import History
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
 from simulator.overload import Overload
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.slow
@@ -65,7 +65,7 @@ def test_overload_without_load_shedding_breaks_l10(
     """The backlog grows for as long as the overload lasts, so later requests all time out."""
     monkeypatch.setattr(ReplicatedStateMachine, "oldest_wait", 0.0)
 
-    with pytest.raises(Played, match="L10") as failed:
+    with pytest.raises(RunFailed, match="L10") as failed:
         play("overload", ONE_ENTRY_AT_A_TIME)
 
     assert failed.value.invariant == "L10"
@@ -81,7 +81,7 @@ def test_store_unresponsive_before_overload_breaks_l10(
         raise AssertionError
 
     async def main() -> None:
-        cluster = SimCluster(Chance("silent"), nodes=3, groups=1, nshards=4)
+        cluster = SimCluster(RngStreams("silent"), nodes=3, groups=1, nshards=4)
         await cluster.start()
         monkeypatch.setattr(GroupServer, "handle_frame", silent)
         overload = Overload(cluster, History(), Random(1), first_client=0, election_seconds=1.0)
@@ -105,7 +105,7 @@ def test_abandoned_requests_stop_opening_sessions(
 
 async def count_abandoned_entries() -> int:
     """Count the entries that a group accepts long after all of its clients have timed out."""
-    cluster = SimCluster(Chance("crowd"), nodes=3, groups=1, nshards=4)
+    cluster = SimCluster(RngStreams("crowd"), nodes=3, groups=1, nshards=4)
     await cluster.start()
     (gid,) = cluster.gids
     _, admin = cluster.client()

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.config import RaftConfig
 from raft.disk.records import ReplicaRecord
@@ -24,10 +24,10 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.limits import MIB
 from shardkv.migration.reserve import FREE_BYTES_MIN
-from shardkv.protocol.admin import Beat, FullBeat, Nothing, Utilization, rpc_handler
+from shardkv.protocol.admin import Empty, FullHeartbeat, NodeHeartbeat, Utilization, rpc_handler
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
-from shardkv.protocol.placement import BEAT_3, StorageBeat, Volume
+from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
 from shardkv.routing import SlotRouting
 from shardkv.server.move_budget import PAUSE_SECONDS_MAX, SHARE
 from shardkv.server.service import StoreService
@@ -65,7 +65,8 @@ class World:
         placement |= {GroupId(at): one for at, one in enumerate(groups, 1)}
         nodes = options.pop("nodes", len({node for group in groups for node in group}))
         self.cluster = SimCluster(
-            Chance("paced"), nodes=nodes, groups=len(groups), nshards=nshards, placement=placement,
+            RngStreams("paced"), nodes=nodes, groups=len(groups), nshards=nshards,
+            placement=placement,
             **options,
         )  # fmt: skip
         await self.cluster.start()
@@ -132,10 +133,10 @@ async def until(condition: Callable[[], object], seconds: float = 120.0) -> None
             await asyncio.sleep(0.01)
 
 
-def play(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def play(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
-        await story(world)
+        await scenario(world)
         world.cluster.observer.finish()
 
     run(main(), seed="paced")
@@ -152,19 +153,19 @@ def pretend_busy(monkeypatch: pytest.MonkeyPatch, nodes: Sequence[StoreService])
 
 
 def test_an_idle_cluster_never_pauses() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW, NEW], nshards=6)
         await world.join(TWO, THREE)
         await world.settled()
         assert world.paused_seconds() == 0
 
-    play(story)
+    play(scenario)
 
 
 def test_a_source_has_one_budget_for_all_destinations() -> None:
     """The destinations are idle, so each node's groups pull several shards at once."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW, NEW, OTHER], nshards=16, keys=30)
         async with world.writing(0):
             await world.join(TWO, THREE, FOUR)
@@ -173,13 +174,13 @@ def test_a_source_has_one_budget_for_all_destinations() -> None:
         await world.settled()
         assert 0.7 < max(sent) / (4 * BUSY_BYTES_PER_SECOND) < 1.4, sent
 
-    play(story)
+    play(scenario)
 
 
 def test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW, NEW[::-1], NEW], nshards=4, keys=100)
         pretend_busy(monkeypatch, [world.service(node) for node in NEW])
         await asyncio.sleep(1.0)
@@ -190,24 +191,24 @@ def test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows(
         assert 0.7 < received / (4 * BUSY_BYTES_PER_SECOND) < 1.2
         assert all(world.throttle(node).paused_seconds == 0 for node in OLD)
 
-    play(story)
+    play(scenario)
 
 
 def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW], keys=0)
         async with world.writing(0):
             busy = [world.throttle(node).is_busy for node in OLD + NEW]
         assert busy == [True] * 3 + [False] * 3
 
-    play(story)
+    play(scenario)
 
 
 def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node is a source and a destination at once, and has a single pull to give away."""
     monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, OLD, OLD], nshards=6, keys=10)
         async with world.writing(0, 5):
             await world.join(TWO, THREE)
@@ -216,7 +217,7 @@ def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.Mo
             await world.settled()
         assert world.paused_seconds() > 0
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("alive", [ONE, TWO])
@@ -226,7 +227,7 @@ def test_a_dead_source_holds_up_no_other_group(
     """Groups 3 and 4 are led by the same node, and the pulls of one of them time out."""
     monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5, controller=NEW)
         await world.join(TWO)
         await world.settled()
@@ -239,7 +240,7 @@ def test_a_dead_source_holds_up_no_other_group(
         ((gid, shard),) = [(g, s) for g in moved for s in moved[g] if before[s] == alive]
         await until(lambda: world.phase(gid, shard) is Phase.SERVING, seconds=0.9)
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.release
@@ -247,7 +248,7 @@ def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.M
     """Each chunk of rows is followed by the longest possible pause."""
     monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, OLD], nshards=4, keys=5)
         async with world.writing(0, 1, 2, 3, value=VALUE):
             (shards,) = (await world.join(TWO)).values()
@@ -260,7 +261,7 @@ def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.M
         assert unserved_ms < 50
         assert world.paused_seconds() > 4 * PAUSE_SECONDS_MAX
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("stays_low", [False, True], ids=["enough space", "low space"])
@@ -269,7 +270,7 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
 ) -> None:
     """The source freezes the shard as it does after the last restart."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW])
         pretend_busy(monkeypatch, [world.service(node) for node in OLD + NEW])
         set_low_space(world, NEW, True)
@@ -283,7 +284,7 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
         await world.settled(seconds=3.0)
         assert world.paused_seconds() == paused
 
-    play(story)
+    play(scenario)
 
 
 def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -292,7 +293,7 @@ def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 80)
     monkeypatch.setattr("shardkv.server.transfer_source.PACED_CHANGES_MAX", 10)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, OLD], keys=150)
         async with world.writing(0, 1):
             ((shard,),) = (await world.join(TWO)).values()
@@ -302,7 +303,7 @@ def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch
         await world.settled()
         assert restarts == 0 and world.paused_seconds() > 0
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize(("writes", "rows"), [((0, 1), BUSY_GARBAGE_ROWS), ((), GARBAGE_ROWS_MAX)])
@@ -319,7 +320,7 @@ def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
 
     monkeypatch.setattr(Replica, "collect_garbage", recorded)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, OLD], keys=10)
         async with world.writing(*writes):
             await world.join(TWO)
@@ -327,7 +328,7 @@ def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
             await asyncio.sleep(2.0)
         assert set(batches) == {rows} and len(batches) >= len(OLD)
 
-    play(story)
+    play(scenario)
 
 
 # Replica moves
@@ -356,48 +357,48 @@ def has_joined(world: World) -> bool:
 
 
 def test_the_snapshot_for_a_moved_replica_is_paced() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=True)
         async with world.writing(0):
             await until(lambda: has_joined(world))
         assert world.paused_seconds() == pytest.approx(200_000 / BUSY_BYTES_PER_SECOND, rel=0.25)
 
-    play(story)
+    play(scenario)
 
 
 def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=False)
         async with world.writing(0):
             await until(lambda: has_joined(world))
         assert world.throttle("n1").budget.spent_seconds > 0
         assert world.paused_seconds() == 0
 
-    play(story)
+    play(scenario)
 
 
 def test_a_replica_move_becomes_a_repair_when_a_voter_dies() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=True)
         async with world.writing(0):
             world.cluster.nodes["n3"].kill()
             await until(lambda: has_joined(world))
         assert 0 < world.paused_seconds() < 0.6 * 200_000 / BUSY_BYTES_PER_SECOND
 
-    play(story)
+    play(scenario)
 
 
 def test_pacing_does_not_make_a_snapshot_start_over() -> None:
     """At the paced rate, the log that the snapshot retains would exceed its limit."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=True, log_bytes_max=60_000)
         transfers = world.leader(ONE).transfers
         async with world.writing(0, value=VALUE):
             await until(lambda: has_joined(world) or transfers.abort_count)
         assert has_joined(world) and world.paused_seconds() > 0
 
-    play(story)
+    play(scenario)
 
 
 # Low disk space
@@ -422,7 +423,7 @@ def test_a_group_stops_pulling_while_any_member_is_low_on_space(
     """The source serves the shard meanwhile, and the transfer continues when space returns."""
     monkeypatch.setattr("shardkv.server.transfer_source.FREEZE_BYTES", 2 * len(VALUE))
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW], keys=60)
         async with world.writing(0, 1):
             ((shard,),) = (await world.join(TWO)).values()
@@ -443,11 +444,11 @@ def test_a_group_stops_pulling_while_any_member_is_low_on_space(
             await world.settled()
         assert await world.clerk.get(world.key(shard, 399)) == VALUE
 
-    play(story)
+    play(scenario)
 
 
 def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW], keys=5)
         set_low_space(world, ["n6"], True)
         await asyncio.sleep(1.0)
@@ -457,19 +458,21 @@ def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
         world.cluster.nodes["n6"].kill()
         await world.settled()
 
-    play(story)
+    play(scenario)
 
 
 def report_free_bytes(cluster: SimCluster, node: str, free: int) -> None:
     """Let a node without self-healing answer heartbeats with this much free space."""
 
-    async def answer(_: Nothing) -> StorageBeat:
-        full = FullBeat(Beat(node, 1, 1, 0, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 990)
-        return StorageBeat(full, Volume("", free, 100 * free, 5 * free), (), ())
+    async def answer(_: Empty) -> StorageHeartbeat:
+        full = FullHeartbeat(
+            NodeHeartbeat(node, 1, 1, 0, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 990
+        )
+        return StorageHeartbeat(full, Volume("", free, 100 * free, 5 * free), (), ())
 
     transport = cluster.nodes[node].transport
     assert transport is not None
-    transport.serve(BEAT_3, rpc_handler(Nothing, answer))
+    transport.serve(BEAT_3, rpc_handler(Empty, answer))
 
 
 @pytest.mark.parametrize(
@@ -480,7 +483,7 @@ def report_free_bytes(cluster: SimCluster, node: str, free: int) -> None:
 def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_reserve(
     free: int | None, continues: bool
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.start([OLD, NEW], keys=5)
         set_low_space(world, ["n4", "n6"], True)
         report_free_bytes(world.cluster, "n4", FREE_BYTES_MIN)
@@ -500,4 +503,4 @@ def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_rese
             assert world.phase(ONE, shard) is Phase.MOVING
         assert await world.clerk.get(world.key(shard)) == VALUE
 
-    play(story)
+    play(scenario)

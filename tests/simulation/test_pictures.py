@@ -12,7 +12,7 @@ from simulator.cli import find_failing_seed
 from simulator.links import Links, describe_partition
 from simulator.page.record import Role, recording
 from simulator.picture import findings
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import release_except
 
 SHORT = ScenarioConfig(seconds=3, topology="T0", faults=("partition", "crash"))
@@ -87,7 +87,7 @@ def test_named_planted_bug_is_detected_and_explained(bug: Bug) -> None:
         seconds=bugs.SECONDS, topology=bugs.TOPOLOGY, faults=bug.faults, bug=bug.name
     )
 
-    with recording() as recorder, pytest.raises(Played) as failure:
+    with recording() as recorder, pytest.raises(RunFailed) as failure:
         play(find_failing_seed(config, bug), config)
 
     (finding,) = findings(recorder, failure.value.text, failure.value.invariant)
@@ -118,6 +118,6 @@ def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
     play(6, config, sink=lines.append)
 
     told = [line.partition(" ")[2] for line in lines]
-    story = [line for line in told if re.match(r"g1 n\d leads|cut |fully connected", line)]
-    assert story[1] == "cut n1 n3 | n2 n4 n5"
-    assert [line[:11] for line in (story[0], story[2])] == ["g1 n1 leads", "g1 n4 leads"]
+    body = [line for line in told if re.match(r"g1 n\d leads|cut |fully connected", line)]
+    assert body[1] == "cut n1 n3 | n2 n4 n5"
+    assert [line[:11] for line in (body[0], body[2])] == ["g1 n1 leads", "g1 n4 leads"]

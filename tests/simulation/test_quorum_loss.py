@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from labrpc.transport import Address
 from raft.ports import Reader
@@ -20,15 +20,15 @@ from shardctrler.types import ConfigNumber
 from shardkv.errors import Unavailable
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.migration import abandoned, driver
-from shardkv.protocol.commands import Abandoned
+from shardkv.protocol.commands import AbandonTransfer
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
-from shardkv.recovery.recover_group import Recoverer
+from shardkv.recovery.recover_group import RecoveryProcedure
 from shardkv.statemachine.shard import HeldShard
 from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.observer import NAMED_PROBES, InvariantBroken
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.workload import WorkloadConfig
 from tests.support.seeds import some
 
@@ -87,20 +87,20 @@ def broken_by(config: ScenarioConfig) -> str:
     for seed in SEEDS:
         try:
             play(seed, replace(config, seconds=5.0, faults=("changes",), workload=few))
-        except Played as error:
+        except RunFailed as error:
             return error.invariant
     return ""
 
 
 @pytest.mark.release
 def test_plan_that_omits_emptied_shards_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
-    forgotten = Recoverer.predict_lost_shards
+    forgotten = RecoveryProcedure.predict_lost_shards
 
-    async def broken(self: Recoverer, *asked: Any) -> ShardOutcomes | None:
+    async def broken(self: RecoveryProcedure, *asked: Any) -> ShardOutcomes | None:
         fates = await forgotten(self, *asked)
         return None if fates is None else fates._replace(emptied=())
 
-    monkeypatch.setattr(Recoverer, "predict_lost_shards", broken)
+    monkeypatch.setattr(RecoveryProcedure, "predict_lost_shards", broken)
 
     assert broken_by(QUORUM_LOSS) == "C8"
 
@@ -117,7 +117,7 @@ def abandon_with_lagging_owner(seed: str) -> None:
     async def main() -> None:
         nodes = [f"n{number + 1}" for number in range(12)]
         cluster = SimCluster(
-            Chance(seed), nodes=12, groups=3, nshards=3,
+            RngStreams(seed), nodes=12, groups=3, nshards=3,
             placement={GroupId(gid): nodes[3 * gid : 3 * gid + 3] for gid in range(4)},
             heal=HealPolicy(heal=False, uneven_seconds=1e9),
         )  # fmt: skip
@@ -167,7 +167,7 @@ def test_shard_reset_while_old_owner_serves_breaks_s1(
     async def broken(
         gid: GroupId, number: Any, unsettled: Any, feed: Any,
         at_config: Callable[[GroupId], Awaitable[int]],
-    ) -> Abandoned | None:  # fmt: skip
+    ) -> AbandonTransfer | None:  # fmt: skip
         async def far(_: GroupId) -> int:
             return 2**31
 

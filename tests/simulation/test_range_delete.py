@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from shardctrler.client import ControllerClient
@@ -47,7 +47,7 @@ async def disrupt(cluster: SimCluster, admin: ControllerClient, rng: Random) -> 
 def test_range_delete_matches_model_under_moves_and_failovers(seed: int) -> None:
     async def main() -> None:
         rng = Random(seed)
-        cluster = SimCluster(Chance(f"range delete {seed}"), groups=2, nshards=6)
+        cluster = SimCluster(RngStreams(f"range delete {seed}"), groups=2, nshards=6)
         clerk, admin = await cluster.bootstrap()
         rival, _ = cluster.client()
         names = [b"%c/%03d" % (letter, number) for letter in b"abc" for number in range(70)]
@@ -81,7 +81,7 @@ def test_range_delete_matches_model_under_moves_and_failovers(seed: int) -> None
 @pytest.mark.slow
 def test_steps_whose_responses_are_lost_are_counted_once() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("lost responses"), nodes=3, groups=1, nshards=2)
+        cluster = SimCluster(RngStreams("lost responses"), nodes=3, groups=1, nshards=2)
         clerk, _ = await cluster.bootstrap()
         await clerk.put_many({f"k{number}": "v" for number in range(120)})
         cluster.network.set_faults(Faults(loss=0.1))
@@ -94,7 +94,7 @@ def test_steps_whose_responses_are_lost_are_counted_once() -> None:
 
 def test_a_failure_reports_how_many_keys_were_deleted() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("partway"), nodes=3, groups=1, nshards=1)
+        cluster = SimCluster(RngStreams("partway"), nodes=3, groups=1, nshards=1)
         clerk, _ = await cluster.bootstrap()
         await clerk.put_many({f"k{number}": "v" for number in range(30)})
 
@@ -115,7 +115,7 @@ def test_a_failure_reports_how_many_keys_were_deleted() -> None:
 
 def test_an_older_node_causes_a_clear_error_until_it_is_upgraded() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("older"), nodes=3, groups=1, nshards=2)
+        cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)
         await cluster.start()
         upgrade = run_as_older(cluster.nodes["n2"], FORMAT - 1)
         clerk, _ = await cluster.join_all()
@@ -133,7 +133,7 @@ def test_an_older_node_causes_a_clear_error_until_it_is_upgraded() -> None:
 
 def test_delete_many_deletes_a_key_that_is_constantly_overwritten() -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("hot"), nodes=3, groups=1, nshards=1)
+        cluster = SimCluster(RngStreams("hot"), nodes=3, groups=1, nshards=1)
         clerk, _ = await cluster.bootstrap()
         await clerk.put("hot", "first")
 

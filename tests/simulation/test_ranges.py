@@ -105,20 +105,20 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_ranges_match_the_model(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         rng = Random(seed)
         keys = await fill(world.clerk, rng, 300)
         for _ in range(80):
             await check_one(world.clerk, rng, keys)
 
-    run_scenario(story, groups=2)
+    run_scenario(scenario, groups=2)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_ranges_match_the_model_while_shards_move_and_leaders_crash(seed: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         rng, faults = Random(seed), Random(seed + 100)
         keys = await fill(world.clerk, rng, 200)
 
@@ -138,11 +138,11 @@ def test_ranges_match_the_model_while_shards_move_and_leaders_crash(seed: int) -
             await check_one(world.clerk, rng, keys)
         await disturbing
 
-    run_scenario(story, nodes=5, groups=3)
+    run_scenario(scenario, nodes=5, groups=3)
 
 
 def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.clerk
         await clerk.put_many({"a/1": "", "a/2": "", "a/3": ""})
         plain = (await clerk.list_page("a/", limit=1)).token
@@ -160,11 +160,11 @@ def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
             with pytest.raises(InvalidArgument, match=why):
                 await clerk.list_page("a/", **options)
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_expired_keys_disappear_from_ranges_and_counts() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.clerk
         await clerk.put("t/brief/1", "", ttl=1)
         await clerk.put("t/lasting", "")
@@ -174,7 +174,7 @@ def test_expired_keys_disappear_from_ranges_and_counts() -> None:
         level = clerk.list("t/", delimiter="/", reverse=True)
         assert [row.key async for row in level] == [b"t/lasting"]
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,7 +191,7 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(read_service, "serve_range", unless_old(ranges.serve_range))
     monkeypatch.setattr(read_service, "serve_count", unless_old(ranges.serve_count))
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.clerk
         assert [row.key async for row in clerk.list()] == [b"warm"]
         assert await clerk.count(timeout=2) == 1, "a count falls back to a listing"
@@ -203,4 +203,4 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
         assert await clerk.count() == 1
         assert (await clerk.list_page(end="a")).rows == ()
 
-    run_scenario(story)
+    run_scenario(scenario)

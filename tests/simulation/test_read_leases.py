@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.leases import LeaseOptions, VoteHold
 from shardkv.client.clerk import Clerk
@@ -14,7 +14,7 @@ from shardkv.redis import segment_gc
 from simulator import read_leases
 from simulator.cluster import SimCluster
 from simulator.read_leases import READ_LEASES
-from simulator.scenario import Played, ScenarioConfig, play
+from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 
 SHORT = ScenarioConfig(
@@ -52,7 +52,7 @@ READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
 @pytest.mark.parametrize("name", READS)
 def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("leases"), nodes=3, groups=1)
+        cluster = SimCluster(RngStreams("leases"), nodes=3, groups=1)
         options = LeaseOptions(True, asyncio.get_running_loop().time)
         cluster.lease_options = lambda node, start: options
         kv, _ = await cluster.bootstrap()
@@ -92,7 +92,7 @@ def test_simulator_detects_followers_that_ignore_their_hold(
         also=(READ_LEASES,),
     )
 
-    with pytest.raises(Played, match="R19"):
+    with pytest.raises(RunFailed, match="R19"):
         for seed in range(1, 20):
             play(seed, config)
 

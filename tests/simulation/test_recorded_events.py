@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
@@ -38,7 +38,7 @@ class World(NamedTuple):
 
 
 def play(
-    story: Callable[[World], Awaitable[None]],
+    scenario: Callable[[World], Awaitable[None]],
     placement: dict[GroupId, list[str]],
     policy: HealPolicy,
     nodes: int,
@@ -47,7 +47,7 @@ def play(
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance(story.__qualname__), nodes=nodes, groups=4, placement=placement,
+            RngStreams(scenario.__qualname__), nodes=nodes, groups=4, placement=placement,
             nshards=SHARDS, heal=policy,
         )  # fmt: skip
         await cluster.start()
@@ -57,12 +57,12 @@ def play(
         await until(lambda: all_known(cluster), 10, "every node has registered")
         await asyncio.gather(*(clerk.put(f"k{number}", VALUE) for number in range(KEYS)))
         await asyncio.sleep(3)
-        await story(World(cluster, logs, clerk, admin))
+        await scenario(World(cluster, logs, clerk, admin))
         await logs.close()
         await clerk.close()
         await admin.close()
 
-    run(main(), seed=story.__qualname__)
+    run(main(), seed=scenario.__qualname__)
 
 
 async def restart_controller_leader(world: World) -> str:
@@ -81,7 +81,7 @@ def count(logs: Recorders, kind: str, pattern: str) -> set[int]:
 
 
 def test_join_decision_and_migration_are_recorded_once_despite_restarts() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         logs = world.logs
         await world.admin.set_auto_grow(True)
         await logs.add_node()
@@ -108,11 +108,11 @@ def test_join_decision_and_migration_are_recorded_once_despite_restarts() -> Non
         )
         assert 0.6 < summary["bytes"] / (KEYS * len(VALUE)) < 1.0, "three quarters of the data"
 
-    play(story, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
+    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
 def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         logs = world.logs
         victim = next(name for name in OLD if name != controller(world.cluster).name)
         await logs.kill(victim)
@@ -133,11 +133,11 @@ def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> 
         }
         assert len(times) == 1
 
-    play(story, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
+    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
 def test_node_that_is_removed_and_registers_again_joins_twice() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.logs.kill("n4")
         await world.admin.forget_node(NodeId("n4"))
         await asyncio.sleep(3)
@@ -150,11 +150,11 @@ def test_node_that_is_removed_and_registers_again_joins_twice() -> None:
             "n4 has joined the cluster",
         ]
 
-    play(story, {CONTROLLER: OLD, FIRST: OLD}, NO_HEALING, nodes=4)
+    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, NO_HEALING, nodes=4)
 
 
 def test_node_records_elections_in_groups_of_which_it_has_no_replica() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         old = world.cluster.leader(FIRST)
         assert old is not None
         await world.logs.kill(old.name)
@@ -165,11 +165,11 @@ def test_node_records_elections_in_groups_of_which_it_has_no_replica() -> None:
         elections = [text for text in world.logs.texts("leader")["n4"] if "group 1" in text]
         assert elections[-1].startswith(f"{new.name} leads group 1 in term")
 
-    play(story, APART, NO_HEALING, nodes=4)
+    play(scenario, APART, NO_HEALING, nodes=4)
 
 
 def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         logs = world.logs
         joining = world.cluster.joining(SECOND)
         await logs.kill("n4")
@@ -192,11 +192,11 @@ def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover
         )
         assert count(logs, "shard", "migrated") == {1}
 
-    play(story, APART, NO_HEALING, nodes=4)
+    play(scenario, APART, NO_HEALING, nodes=4)
 
 
 def test_configurations_in_quick_succession_get_one_summary_each() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.admin.join([world.cluster.joining(SECOND)])
         shard = (await world.admin.newest()).config.shards_of(SECOND)[0]
         await world.admin.move(ShardId(shard), FIRST)
@@ -209,4 +209,4 @@ def test_configurations_in_quick_succession_get_one_summary_each() -> None:
             "configuration 3 migrated 1 shard from group 2 to group 1",
         ]
 
-    play(story, APART, NO_HEALING, nodes=4)
+    play(scenario, APART, NO_HEALING, nodes=4)

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from math import inf
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
@@ -15,18 +15,23 @@ from simulator.cluster import SimCluster
 from tests.simulation.test_growth import FIRST, OLD, POLICY, SECOND
 from tests.support.healing_cluster import all_known, until, voters
 
-Story = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]
+Scenario = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]
 
 
 def play(
-    story: Story, zones: str, policy: HealPolicy = POLICY, *, groups: int = 1, grows: bool = True
+    scenario: Scenario,
+    zones: str,
+    policy: HealPolicy = POLICY,
+    *,
+    groups: int = 1,
+    grows: bool = True,
 ) -> None:
     """Run a scenario with one node per letter of `zones`. All groups start on the first three."""
 
     async def main() -> None:
         gids = [GroupId(gid) for gid in range(groups + 1)]
         cluster = SimCluster(
-            Chance("places"),
+            RngStreams("places"),
             nodes=len(zones),
             groups=groups,
             nshards=12,
@@ -48,7 +53,7 @@ def play(
                 admin, admin._transport, timeout=5, deadline=deadline, progress=lambda _: None
             )
 
-        await story(cluster, operator)
+        await scenario(cluster, operator)
         await clerk.close()
         await admin.close()
 
@@ -64,7 +69,7 @@ def zones_of(cluster: SimCluster) -> set[str]:
 
 
 def test_returning_zone_gets_its_replicas_back() -> None:
-    async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
+    async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         cluster.nodes["n3"].kill()
         await asyncio.sleep(15)
         assert "c" not in "".join(zones_of(cluster))
@@ -73,11 +78,11 @@ def test_returning_zone_gets_its_replicas_back() -> None:
 
         await until(lambda: zones_of(cluster) == {"abc"}, 30, "each group is in all zones")
 
-    play(story, "abcab", replace(POLICY, grace_seconds=5.0, stable_seconds=inf))  # no new groups
+    play(scenario, "abcab", replace(POLICY, grace_seconds=5.0, stable_seconds=inf))  # no new groups
 
 
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
-    async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
+    async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         await asyncio.sleep(2)  # let the healer record the node's zone
         ctl = await operator()
 
@@ -87,13 +92,13 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
         assert zones_of(cluster) == {"abc", "aab"}
         await until(lambda: zones_of(cluster) == {"abc"}, 20, "its time is over")
 
-    play(story, "abca", replace(POLICY, manual_transfer_seconds=20.0))
+    play(scenario, "abca", replace(POLICY, manual_transfer_seconds=20.0))
 
 
 def test_operator_leader_placement_overrides_colocation() -> None:
     """The controller's leader must stay too, because a new healer would not know of the moves."""
 
-    async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
+    async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         await asyncio.sleep(25)  # let the hold on the controller's own leadership expire
         home = cluster.leader(CONTROLLER)
         others = [cluster.nodes[name] for name in OLD if cluster.nodes[name] is not home]
@@ -105,4 +110,4 @@ def test_operator_leader_placement_overrides_colocation() -> None:
         await asyncio.sleep(17)
         assert [cluster.leader(FIRST), cluster.leader(SECOND)] == others
 
-    play(story, "aaa", replace(POLICY, manual_transfer_seconds=20.0), groups=2, grows=False)
+    play(scenario, "aaa", replace(POLICY, manual_transfer_seconds=20.0), groups=2, grows=False)

@@ -34,7 +34,7 @@ async def set_factor(admin: ControllerClient, every: int, **own: int) -> None:
 def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     """The cluster grows under load, and then survives the loss of any node with no data loss."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         clients = Clients(cluster, seed)
         await cluster.add_node()
@@ -53,21 +53,21 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
         cluster.nodes["n1"].crash()  # the bootstrap node of every group
         await clients.stop_and_check()
 
-    play(story, f"grows/{seed}", nodes=1, replicas=1, groups=2)
+    play(scenario, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
 
 def test_no_replicas_are_added_without_a_replication_factor() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for _ in range(3):
             await cluster.add_node()
         await assert_holds_for(15.0, lambda: counts(cluster) == [1, 1], "nobody wished for more")
 
-    play(story, "untold", nodes=1, replicas=1, groups=1)
+    play(scenario, "untold", nodes=1, replicas=1, groups=1)
 
 
 @pytest.mark.slow
 def test_per_group_replication_factor_overrides_default() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await set_factor(admin, 3, g2=1)
         for _ in range(4):
             await cluster.add_node()
@@ -75,12 +75,12 @@ def test_per_group_replication_factor_overrides_default() -> None:
         await assert_holds_for(10.0, lambda: counts(cluster)[2] <= 1, "and no others")
         assert healer(cluster).health_report().why == ()
 
-    play(story, "own", nodes=1, replicas=1, groups=2)
+    play(scenario, "own", nodes=1, replicas=1, groups=2)
 
 
 @pytest.mark.slow
 def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for at in range(200):
             await clerk.put(f"k{at}", "x" * 2000)
         await set_factor(admin, 3)
@@ -95,12 +95,12 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
         await until(lambda: counts(cluster) == [3, 3], 60, "three copies")
         assert all("n3" not in voters(cluster, gid) for gid in cluster.placement)
 
-    play(story, "dies", nodes=1, replicas=1, groups=1)
+    play(scenario, "dies", nodes=1, replicas=1, groups=1)
 
 
 @pytest.mark.slow
 def test_manual_member_change_updates_replication_factor() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         operators = Operators(cluster)
 
@@ -116,7 +116,7 @@ def test_manual_member_change_updates_replication_factor() -> None:
         assert counts(cluster)[1] == 3
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(3)
 
-    play(story, "operator", nodes=4, groups=1, placement={
+    play(scenario, "operator", nodes=4, groups=1, placement={
         GroupId(0): ["n1", "n2", "n3"], GroupId(1): ["n1", "n2", "n3"],
     })  # fmt: skip
 
@@ -124,7 +124,7 @@ def test_manual_member_change_updates_replication_factor() -> None:
 def test_healer_respects_removal_requested_during_election() -> None:
     """The operator's command arrives while there is no leader, and must still be honored."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         leader = cluster.leader(G1)
         assert leader is not None
@@ -137,6 +137,6 @@ def test_healer_respects_removal_requested_during_election() -> None:
         )
         await assert_holds_for(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
 
-    play(story, "leaderless", nodes=4, groups=1, placement={
+    play(scenario, "leaderless", nodes=4, groups=1, placement={
         GroupId(0): ["n2", "n3", "n4"], G1: ["n1", "n2", "n3"],
     })  # fmt: skip

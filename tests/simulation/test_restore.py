@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.host.host import CompactionConfig
 from raft.ports import Rows
@@ -31,7 +31,7 @@ KEYS = [b"key %d" % number for number in range(12)]
 
 def new_cluster(seed: str) -> SimCluster:
     return SimCluster(
-        Chance(seed),
+        RngStreams(seed),
         nodes=3,
         groups=2,
         nshards=NSHARDS,

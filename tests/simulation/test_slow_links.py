@@ -5,14 +5,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from shardctrler.types import ShardId
 from shardkv import Put
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.keepalive import keepalive_part
-from shardkv.protocol.commands import BatchWrite, Op, Part
+from shardkv.protocol.commands import BatchWrite, Op, Participant
 from shardkv.routing import SlotRouting
 from shardkv.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from simulator.cluster import SimCluster
@@ -29,7 +29,7 @@ def simulate(scenario: Scenario, bytes_per_second: int) -> None:
     """Run a scenario with a client on a slow link and a client on a fast one."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("slow links"), nodes=3, groups=2, nshards=2)
+        cluster = SimCluster(RngStreams("slow links"), nodes=3, groups=2, nshards=2)
         slow, _ = await cluster.bootstrap()
         fast, _ = cluster.client()
         await slow.get("key")
@@ -120,7 +120,7 @@ def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
 
 
 def test_a_keepalive_requires_a_key_to_be_both_absent_and_present() -> None:
-    part = Part(ShardId(1), (), (BatchWrite(Op.PUT, b"key", b"value"),))
+    part = Participant(ShardId(1), (), (BatchWrite(Op.PUT, b"key", b"value"),))
 
     shard, checks, writes = keepalive_part(part)
 

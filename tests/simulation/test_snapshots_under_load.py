@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn import snapshots
@@ -27,7 +27,7 @@ def test_snapshot_retries_if_key_changes_before_validation(
     monkeypatch.setattr(snapshots, "CONFLICTS_MAX", 0)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("last moment"), nodes=3, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("last moment"), nodes=3, groups=2, nshards=4)
         await cluster.start()
         clerk, admin = cluster.client()
         writer, _ = cluster.client()
@@ -69,7 +69,7 @@ def test_snapshot_retries_if_validation_outcome_is_unknown(
     monkeypatch.setattr(snapshots, "CONFLICTS_MAX", lost_max)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("unknown"), nodes=3, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("unknown"), nodes=3, groups=2, nshards=4)
         clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(20)]
         await clerk.txn([], [Put(key, "old") for key in keys])
@@ -105,7 +105,7 @@ def test_hot_key_does_not_starve_snapshot_read(
     monkeypatch.setattr(snapshots, "read_in_one_frame", too_long)  # as if one reply were too small
 
     async def main() -> float:
-        cluster = SimCluster(Chance("never rests"), nodes=3, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("never rests"), nodes=3, groups=2, nshards=4)
         clerk, _ = await cluster.bootstrap()
         routing, names = SlotRouting(4), iter(b"key %d" % number for number in range(99))
         keys = [next(key for key in names if routing(key) == shard) for shard in shards]

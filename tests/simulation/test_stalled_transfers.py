@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
@@ -39,7 +39,7 @@ def test_source_serves_shard_while_target_is_down(
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
-        cluster = SimCluster(Chance("down"), nodes=6, groups=2, placement=placement)
+        cluster = SimCluster(RngStreams("down"), nodes=6, groups=2, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE)])
@@ -83,7 +83,7 @@ def test_source_serves_shard_while_target_disk_is_full(
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
-        cluster = SimCluster(Chance("room"), nodes=6, groups=2, nshards=2, placement=placement)
+        cluster = SimCluster(RngStreams("room"), nodes=6, groups=2, nshards=2, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE)])
@@ -116,7 +116,9 @@ def test_shards_can_move_off_a_group_with_full_disks() -> None:
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
-        cluster = SimCluster(Chance("relief"), nodes=6, groups=2, nshards=8, placement=placement)
+        cluster = SimCluster(
+            RngStreams("relief"), nodes=6, groups=2, nshards=8, placement=placement
+        )
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -145,7 +147,7 @@ def test_transfers_from_lost_group_do_not_block_others() -> None:
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[6:], ONE: NODES[:3], TWO: NODES[3:6], THREE: NODES[6:]}
-        cluster = SimCluster(Chance("lost"), nodes=9, groups=3, nshards=48, placement=placement)
+        cluster = SimCluster(RngStreams("lost"), nodes=9, groups=3, nshards=48, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
@@ -193,7 +195,7 @@ def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("queue"), nodes=3, groups=2, nshards=16)
+        cluster = SimCluster(RngStreams("queue"), nodes=3, groups=2, nshards=16)
         clerk, _, config = await slowly_joined(cluster)
         routing, last = SlotRouting(16), max(config.shards_of(TWO))
         key = next(key for key in map(b"%d".__mod__, range(999)) if routing(key) == last)
@@ -212,7 +214,7 @@ def test_new_client_finds_shard_whose_target_is_busy() -> None:
     """Two configurations later, both the owner and the previous owner are the busy group."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("busy"), nodes=3, groups=2, nshards=16)
+        cluster = SimCluster(RngStreams("busy"), nodes=3, groups=2, nshards=16)
         _, admin, config = await slowly_joined(cluster)
         first, second = config.shards_of(ONE)[:2]
         await admin.move(first, TWO)
@@ -235,7 +237,7 @@ def test_transfer_is_throttled_only_by_target_client_load() -> None:
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
-        cluster = SimCluster(Chance("quick"), nodes=6, groups=2, nshards=2, placement=placement)
+        cluster = SimCluster(RngStreams("quick"), nodes=6, groups=2, nshards=2, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])

@@ -1,6 +1,6 @@
 """Tests for a node's responses before its replicas have started."""
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.access.rpc_table import DEFERRED_AT_STARTUP
 from shardkv.protocol import recovery
@@ -12,7 +12,7 @@ def test_startup_defers_every_rpc_method_that_the_node_serves() -> None:
     """Otherwise a starting node would look like an older version, and would block new commands."""
 
     async def main() -> set[str]:
-        cluster = SimCluster(Chance("methods"), nodes=1, groups=1, replicas=1)
+        cluster = SimCluster(RngStreams("methods"), nodes=1, groups=1, replicas=1)
         await cluster.start()
         node = cluster.nodes["n1"]
         assert node.transport is not None

@@ -10,11 +10,11 @@ from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
-from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
+from shardkv.errors import IncompatibleCluster, PermissionDenied, Unavailable
 from shardkv.limits import MIB
 from simulator.node import SimNode
 from tests.support.limited_users import AuthorizedCluster, with_users
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.users import WRITER
 
 
@@ -42,7 +42,7 @@ def client(world: World) -> Clerk:
 
 
 def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         kv = world.kv
         watch, cache = await kv.watch("a"), await kv.cache("a", max_age=3600)
         await cache.get("a")
@@ -62,11 +62,11 @@ def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
             with pytest.raises(IncompatibleCluster):
                 await cache.get("a")
 
-    played(story, gateways=0)
+    run_with_gateways(scenario, gateways=0)
 
 
 def test_replacement_by_smaller_cluster_fails_watch() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         watch = await world.kv.watch("a")
         first, *others = world.cluster.nodes.values()
         replace(world, [first])
@@ -76,27 +76,27 @@ def test_replacement_by_smaller_cluster_fails_watch() -> None:
         with pytest.raises(IncompatibleCluster):
             await watch.next(30)
 
-    played(story, gateways=0)
+    run_with_gateways(scenario, gateways=0)
 
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("node", range(3))
 def test_one_reused_address_does_not_fail_watch(node: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         watch = await world.kv.watch("a")
         replace(world, [list(world.cluster.nodes.values())[node]])
         assert await watch.next(40) is None
         await asyncio.gather(*[world.kv.put(f"a{n}", "1", ttl=60) for n in range(16)])
         assert await watch.next(2) is not None
 
-    played(story, gateways=0)
+    run_with_gateways(scenario, gateways=0)
 
 
 def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None:
     async def no_answer(_: bool) -> None:
         """This is what a rejected client learns about its user."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         worker, subscriber = world.client(), world.client()
         worker.send("BLPOP jobs 0")
         await subscriber.ask("SUBSCRIBE news")
@@ -111,11 +111,11 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
         assert accounts.anonymous is None and isinstance(accounts.failure, IncompatibleCluster)
         assert worker.is_closing()
 
-    played(story, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 def test_a_cache_recovers_when_its_permission_is_restored() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         keys = [f"web/{number}" for number in range(5)]
         await world.ops.put_many(dict.fromkeys(keys, "x" * 1000))
         cache = await world.clerk(WRITER).cache("web/", mib=7000 / MIB, max_age=3600)
@@ -123,7 +123,7 @@ def test_a_cache_recovers_when_its_permission_is_restored() -> None:
             await asyncio.gather(*map(cache.get, keys))
             world.change(WRITER._replace(reads=(b"other/",), writes=()))
             await asyncio.sleep(2)
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await cache.get(keys[0])
             await world.ops.put_many(dict.fromkeys(keys, value))
 
@@ -138,12 +138,12 @@ def test_a_cache_recovers_when_its_permission_is_restored() -> None:
         assert await cache.get(keys[0]) == b"watched"
         await cache.aclose()
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.patches
 def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         watch = await client(world).watch(key="a")
         with monkeypatch.context() as patch:
             patch.setattr(shared_state, "OPERATIONS_MAX", 0)
@@ -153,11 +153,11 @@ def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) 
         change = await watch.next(5)
         assert change is not None and change.value == b"1"
 
-    played(story, gateways=0)
+    run_with_gateways(scenario, gateways=0)
 
 
 def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         kv, keys = world.kv, [f"{number}" for number in range(16)]
         await kv.get_many(keys)
         await world.kill_leaders()
@@ -170,4 +170,4 @@ def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
         for node in world.cluster.nodes.values():
             node.resume()
 
-    played(story, gateways=0)
+    run_with_gateways(scenario, gateways=0)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import SimNetwork
 from raft.types import GroupId
@@ -24,7 +24,7 @@ Act = Callable[[Random], Awaitable[object]]
 
 async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork]:
     """Return a clerk of a cluster with two groups, and keys of each group."""
-    cluster = SimCluster(Chance("costs"), nodes=3, groups=2, nshards=64)
+    cluster = SimCluster(RngStreams("costs"), nodes=3, groups=2, nshards=64)
     clerk, _ = await cluster.bootstrap()
     await clerk.put("first", "")
     config, routing = clerk._internals.config, SlotRouting(64)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
@@ -103,9 +103,11 @@ class Scene(NamedTuple):
         return balances == [70, 130]
 
 
-def run_scenario(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
+def run_scenario(scenario: Callable[[Scene], Awaitable[T]], seed: str) -> T:
     async def main() -> T:
-        cluster = SimCluster(Chance(seed), nodes=9, groups=2, placement=PLACEMENT, nshards=NSHARDS)
+        cluster = SimCluster(
+            RngStreams(seed), nodes=9, groups=2, placement=PLACEMENT, nshards=NSHARDS
+        )
         await cluster.start()
         clerk, admin = cluster.client()
         witness, _ = cluster.client()
@@ -117,7 +119,7 @@ def run_scenario(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
         assert await clerk.add("warm") == 1
         scene = Scene(cluster, clerk, witness, admin, ShardId(0), ShardId(NSHARDS - 1))
         with cluster.oracle.watching():
-            result = await story(scene)
+            result = await scenario(scene)
             await check_no_leftovers(cluster)
         cluster.observer.finish()
         await clerk.close()  # an isolated client would start another frame while the loop ends
@@ -142,7 +144,7 @@ STEPS: Final = ("prepare", "commit", "finish")
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("who", ["client", "source", "home", "both groups"])
 def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer())
         await scene.after(step)
@@ -167,7 +169,7 @@ def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) 
         for node in dead:
             await node.start()
 
-    run_scenario(story, f"{who} dies after {step}")
+    run_scenario(scenario, f"{who} dies after {step}")
 
 
 @pytest.mark.slow
@@ -176,7 +178,7 @@ def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) 
 def test_client_continues_after_long_partition(step: str, patience: float) -> None:
     """By then, the client has dropped all retries and the groups have resolved the transaction."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer(timeout=patience))
         await scene.after(step)
@@ -195,13 +197,13 @@ def test_client_continues_after_long_partition(step: str, patience: float) -> No
         balances = [int(await scene.witness.get(key) or b"0") for key in (FROM, TO)]
         assert balances == ([40, 160] if before else [70, 130])
 
-    run_scenario(story, f"away after {step}, {patience}")
+    run_scenario(scenario, f"away after {step}, {patience}")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         transferring = asyncio.ensure_future(scene.transfer(timeout=15.0))
         await scene.after(step)
         still = [scene.leader(ONE), scene.leader(TWO)]
@@ -215,7 +217,7 @@ def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
         assert await transferring is True
         assert await scene.found()
 
-    run_scenario(story, f"both still after {step}")
+    run_scenario(scenario, f"both still after {step}")
 
 
 @pytest.mark.slow
@@ -225,7 +227,7 @@ def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
     The prepared state migrates with its shard, and the group that owns the shard resolves it.
     """
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer())
         await scene.after("prepare")
@@ -240,14 +242,14 @@ def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
 
         assert await transferring in (None, done)
 
-    run_scenario(story, "a part moves twice")
+    run_scenario(scenario, "a part moves twice")
 
 
 @pytest.mark.slow
 def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
     """Two of the coordinator's three nodes are down for a while, and the client never returns."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer())
         await scene.after("prepare")
@@ -265,7 +267,7 @@ def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
 
         assert await transferring is not True
 
-    run_scenario(story, "a home without majority")
+    run_scenario(scenario, "a home without majority")
 
 
 def test_outcome_unknown_error_names_the_nodes_to_start(
@@ -276,7 +278,7 @@ def test_outcome_unknown_error_names_the_nodes_to_start(
     missing = {TWO: "start n7 or n8"}
     monkeypatch.setattr(ClusterView, "describe_outage", lambda _, gid: missing.get(gid, ""))
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         transfer = scene.clerk.txn([], [Add(FROM, -30), Add(TO, 30)], timeout=5.0)
         transferring = asyncio.ensure_future(transfer)
         await scene.after("prepare")
@@ -291,13 +293,13 @@ def test_outcome_unknown_error_names_the_nodes_to_start(
             await node.start()
         await scene.found()
 
-    run_scenario(story, "which nodes to start")
+    run_scenario(scenario, "which nodes to start")
 
 
 def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
     """The participant loses its quorum for a while, and the client never returns."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer())
         await scene.after("commit")
@@ -314,14 +316,14 @@ def test_coordinator_keeps_outcome_until_participant_finishes() -> None:
 
         assert await transferring is not True
 
-    run_scenario(story, "a home that remembers")
+    run_scenario(scenario, "a home that remembers")
 
 
 @pytest.mark.slow
 def test_single_group_transaction_applies_once_as_shards_split() -> None:
     """The shards move to different groups after the commit, before the client gets a response."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         network, probes = scene.cluster.network, scene.cluster.observer.probes
         await scene.admin.move(scene.home, ONE)
         clerk, _ = scene.cluster.client()
@@ -342,13 +344,13 @@ def test_single_group_transaction_applies_once_as_shards_split() -> None:
         network.heal()
         assert await scene.found()
 
-    run_scenario(story, "shards part")
+    run_scenario(scenario, "shards part")
 
 
 def test_transaction_is_not_repeated_after_session_expiry() -> None:
     """The transaction committed and finished, and the home shard forgot both it and the session."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         transferring = asyncio.ensure_future(scene.transfer(timeout=30.0))
         await scene.after("commit")
@@ -367,7 +369,7 @@ def test_transaction_is_not_repeated_after_session_expiry() -> None:
         assert await transferring is None
         assert await scene.found()
 
-    run_scenario(story, "a session is over")
+    run_scenario(scenario, "a session is over")
 
 
 def test_replayed_frames_have_no_effect_after_completion() -> None:
@@ -376,7 +378,7 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
     Nothing may be applied twice, and no key may stay locked for long.
     """
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         cluster = scene.cluster
         cluster.network.record_frames(2_000)
         assert await scene.transfer() is True
@@ -390,14 +392,14 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
 
         assert await scene.found()
 
-    run_scenario(story, "all frames again")
+    run_scenario(scenario, "all frames again")
 
 
 @pytest.mark.slow
 def test_migrating_coordinator_decides_exactly_once() -> None:
     """Transfers continue while the home shard freezes, so some commits follow the freeze."""
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         probes, moves = scene.cluster.observer.probes, 0
         while not probes["commit WRONG_GROUP"]:
             moves += 1
@@ -412,7 +414,7 @@ def test_migrating_coordinator_decides_exactly_once() -> None:
         sums = [int(await scene.witness.get(key) or b"0") for key in (FROM, TO)]
         assert sums == [100 - 20 * moves, 100 + 20 * moves]
 
-    run_scenario(story, "a home that freezes")
+    run_scenario(scenario, "a home that freezes")
 
 
 @pytest.mark.slow
@@ -425,7 +427,7 @@ def test_full_coordinator_accepts_more_after_leader_cleanup(
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
     monkeypatch.setattr(TransactionRunner, "schedule_forget", lambda self, transaction: None)
 
-    async def story(scene: Scene) -> None:
+    async def scenario(scene: Scene) -> None:
         loop = asyncio.get_running_loop()
         for _ in range(3):
             await scene.clerk.txn([], [Add(FROM, -1), Add(TO, 1)])
@@ -435,4 +437,4 @@ def test_full_coordinator_accepts_more_after_leader_cleanup(
         assert scene.cluster.observer.probes["home with all its outcomes open"]
         assert 2.0 < loop.time() - began < 10.0
 
-    run_scenario(story, "a home that is full")
+    run_scenario(scenario, "a home that is full")

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.core.config import RaftConfig
 from raft.host.host import Host
@@ -17,7 +17,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotOneShard, Unavailable
-from shardkv.protocol.commands import Commit, Part
+from shardkv.protocol.commands import Commit, Participant
 from shardkv.routing import SlotRouting
 from shardkv.statemachine import transactions, two_phase_commit
 from shardkv.statemachine.store_machine import StoreMachine
@@ -45,7 +45,7 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
     """Run transfers under faults while shards move between two groups. Return what was observed."""
 
     async def main() -> Mapping[str, int]:
-        chance = Chance(f"transfers {seed}")
+        chance = RngStreams(f"transfers {seed}")
         cluster = SimCluster(chance, nodes=5, groups=2, nshards=6)
         await cluster.start()
         tellers = BankClients(cluster, 5)
@@ -93,7 +93,7 @@ async def unlocked(cluster: SimCluster) -> None:
         await asyncio.sleep(0.1)
 
 
-async def move(admin: ControllerClient, chance: Chance) -> None:
+async def move(admin: ControllerClient, chance: RngStreams) -> None:
     """Move the shards to random groups one by one. For a while, one group owns all of them."""
     rng = chance.rng("moves")
     while True:
@@ -127,7 +127,7 @@ def half_of_it(patch: pytest.MonkeyPatch) -> None:
     """Drop the writes of the last shard."""
     transact = transactions.transact
 
-    def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
+    def broken(self: StoreMachine, parts: tuple[Participant, ...], rows: Rows) -> Answer:
         if len(parts) < 2:
             return transact(self, parts, rows)
         last = parts[-1]._replace(writes=())
@@ -212,18 +212,18 @@ def test_checker_detects_non_serializable_history(
 
 
 def run_scenario(
-    story: Callable[[SimCluster, Clerk], Awaitable[T]],
+    scenario: Callable[[SimCluster, Clerk], Awaitable[T]],
     *,
     groups: int = 1,
     before_join: Callable[[SimCluster], None] = lambda _: None,
 ) -> T:
     async def main() -> T:
-        cluster = SimCluster(Chance("transactions"), nodes=3, groups=groups)
+        cluster = SimCluster(RngStreams("transactions"), nodes=3, groups=groups)
         await cluster.start()
         before_join(cluster)
         clerk, _ = await cluster.join_all()
         await clerk.put("warm", "")
-        result = await story(cluster, clerk)
+        result = await scenario(cluster, clerk)
         cluster.observer.finish()
         return result
 
@@ -240,7 +240,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         old = leader if leads else next(n for n in cluster.nodes.values() if n is not leader)
         upgrades[old.name] = run_as_older(old, 1)
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         ((old, upgrade),) = upgrades.items()
         loop = asyncio.get_running_loop()
 
@@ -259,13 +259,13 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         assert await waiting == 1
         assert loop.time() - began < 1.0
 
-    run_scenario(story, before_join=downgrade)
+    run_scenario(scenario, before_join=downgrade)
 
 
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
     """This includes shards other than the home shard, because the reply has each shard's epoch."""
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         seen = clerk.session()
         keys = [b"key %d" % number for number in range(20)]
         for number in range(10):
@@ -274,7 +274,7 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
                 row = await clerk.get(key, consistency="stale", max_age=60.0, session=seen)
                 assert row == b"%d" % number
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_level_2_node_blocks_only_cross_group_transactions() -> None:
@@ -285,7 +285,7 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         old = next(node for node in cluster.nodes.values() if node is not cluster.leader(ONE))
         upgrades[old.name] = run_as_older(old, 2)
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         ((old, upgrade),) = upgrades.items()
         keys = [b"key %d" % number for number in range(40)]
         routing = SlotRouting(cluster.nshards)
@@ -303,7 +303,7 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         await clerk.batch([Put(key, b"5") for key in keys])
         assert (await clerk.txn([], [Add(key) for key in keys])).numbers == (6,) * len(keys)
 
-    run_scenario(story, groups=2, before_join=downgrade)
+    run_scenario(scenario, groups=2, before_join=downgrade)
 
 
 @pytest.mark.slow
@@ -313,7 +313,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
     The source group has already confirmed that every node supports it.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         keys, three = [b"key %d" % number for number in range(40)], GroupId(3)
         _, admin = cluster.client()
         await admin.leave([three])
@@ -331,7 +331,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
                 await asyncio.sleep(0.1)
         assert [await clerk.add(key) for key in keys] == [2] * len(keys)
 
-    run_scenario(story, groups=3)
+    run_scenario(scenario, groups=3)
 
 
 def test_stalled_downgrade_marker_write_does_not_block_shutdown(
@@ -343,7 +343,7 @@ def test_stalled_downgrade_marker_write_does_not_block_shutdown(
         await asyncio.get_running_loop().create_future()
 
     async def main() -> None:
-        cluster = SimCluster(Chance("a disk stands still"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("a disk stands still"), nodes=3, groups=2)
         clerk, admin = await cluster.bootstrap()
         await clerk.txn([], [Add(b"key %d" % number) for number in range(20)])
         await clerk.close()

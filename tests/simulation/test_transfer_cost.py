@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.host.rsm import ENTRY_BYTES_MAX
 from raft.types import GroupId
@@ -43,7 +43,7 @@ class Transfer:
 
     @classmethod
     async def prepare(cls, seed: object, keys: int, value_bytes: int = 100) -> "Transfer":
-        cluster = SimCluster(Chance(seed), nodes=3, groups=2, nshards=2)
+        cluster = SimCluster(RngStreams(seed), nodes=3, groups=2, nshards=2)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(SOURCE), cluster.joining(TARGET)])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from labrpc.sim.network import HEALTHY
 from raft.types import GroupId
@@ -15,7 +15,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.leases import Lease
-from shardkv.protocol.commands import At, RenewTtls
+from shardkv.protocol.commands import RenewTtls, WithShardTimes
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry
 from shardkv.server.key_expiry import KeyExpirer, ShardClocks
@@ -33,7 +33,9 @@ ONE, TWO = GroupId(1), GroupId(2)
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
 
 
-async def start_cluster(chance: Chance, *, nodes: int = 5) -> tuple[TtlCluster, ControllerClient]:
+async def start_cluster(
+    chance: RngStreams, *, nodes: int = 5
+) -> tuple[TtlCluster, ControllerClient]:
     cluster = TtlCluster(chance, nodes=nodes, groups=2, nshards=6)
     await cluster.start()
     _, admin = cluster.client()
@@ -51,7 +53,7 @@ def run_ttl_workload(
     """
 
     async def main() -> Mapping[str, float]:
-        chance = Chance(f"lifetimes {seed}")
+        chance = RngStreams(f"lifetimes {seed}")
         cluster, admin = await start_cluster(chance)
         clerks = [cluster.client()[0] for _ in range(4)]
         guests = TtlWorkload(clerks, chance.rng("guests"))
@@ -136,14 +138,14 @@ def test_checker_detects_injected_ttl_bugs(
         run_ttl_workload(0, faults=(), seconds=15.0, moves=False)
 
 
-def run_scenario(story: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
     """Run a scenario with one client. No background load updates the groups' clocks."""
 
     async def main() -> None:
-        cluster, _ = await start_cluster(Chance("story"))
+        cluster, _ = await start_cluster(RngStreams("story"))
         clerk, _ = cluster.client()
         with cluster.checker.watching():
-            await story(cluster, clerk)
+            await scenario(cluster, clerk)
             await asyncio.sleep(40.0)
         cluster.observer.finish()
 
@@ -162,7 +164,7 @@ def silent_renewals(patch: pytest.MonkeyPatch) -> None:
     def silent(self: KeyExpirer, proposal: Proposal) -> Any:
         said = timed(self, proposal)
         is_renewal = isinstance(proposal.command, RenewTtls)
-        return said._replace(times=()) if is_renewal and isinstance(said, At) else said
+        return said._replace(times=()) if is_renewal and isinstance(said, WithShardTimes) else said
 
     patch.setattr(KeyExpirer, "add_timestamps", silent)
 
@@ -242,7 +244,7 @@ def outlives_ten_minutes() -> bool:
     """
 
     async def main() -> bool:
-        cluster, _ = await start_cluster(Chance("ten minutes"))
+        cluster, _ = await start_cluster(RngStreams("ten minutes"))
         lease = await leased(cluster, 10.0)
         for one, other in combinations(cluster.nodes.values(), 2):
             cluster.network.cut(one.address, other.address)
@@ -275,7 +277,7 @@ def keeps_leases(seed: int, seconds: float = 40.0) -> bool:
     """Return whether a client keeps its leases under faults."""
 
     async def main() -> bool:
-        chance = Chance(f"leases {seed}")
+        chance = RngStreams(f"leases {seed}")
         cluster, admin = await start_cluster(chance)
         lease = await leased(cluster, 5.0)
         nemesis = Nemesis(
@@ -305,7 +307,7 @@ def test_client_that_keeps_renewing_keeps_its_leases(seed: int) -> None:
 
 def test_ttl_query_never_returns_an_expired_key() -> None:
     async def main() -> None:
-        cluster, _ = await start_cluster(Chance("exact"))
+        cluster, _ = await start_cluster(RngStreams("exact"))
         clerk, _ = cluster.client()
         await asyncio.sleep(10.0)  # wait out the grace period
         for number in range(30):
@@ -330,7 +332,7 @@ def test_slow_disk_does_not_delay_mass_expiry() -> None:
     """
 
     async def main() -> None:
-        cluster, _ = await start_cluster(Chance("slow disk"), nodes=3)
+        cluster, _ = await start_cluster(RngStreams("slow disk"), nodes=3)
         clerk = cluster.client()[0]
         keys = [b"{many}%d" % number for number in range(5_000)]
         loop = asyncio.get_running_loop()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from raft.types import GroupId
@@ -24,7 +24,7 @@ from simulator.ttl_checker import TtlCluster
 from tests.simulation.test_ttl import ONE, TWO, run_scenario
 from tests.support.seeds import some
 
-Story = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
+Scenario = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
 GRACE_SECONDS = 6.0
 
 
@@ -165,7 +165,7 @@ async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "story",
+    "scenario",
     some(
         [
             a_machine_sleeps_for_an_hour,
@@ -182,8 +182,8 @@ async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
         quick=4,
     ),
 )
-def test_keys_expire_on_time(story: Story) -> None:
-    run_scenario(story)
+def test_keys_expire_on_time(scenario: Scenario) -> None:
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     async def main() -> None:
         names = [f"n{number}" for number in range(1, 7)]
         placement = {CONTROLLER: names[:3], ONE: names[:3], TWO: names[3:]}
-        cluster = TtlCluster(Chance("still"), nodes=6, groups=2, nshards=6, placement=placement)
+        cluster = TtlCluster(RngStreams("still"), nodes=6, groups=2, nshards=6, placement=placement)
         clerk, _ = await cluster.bootstrap()
         keys = [b"key %d" % number for number in range(12)]
         await clerk.txn([], [Put(key, b"old", ttl=60.0) for key in keys])
@@ -226,7 +226,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
 def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """The owner's renewals may not have been received while the shard was migrating."""
 
-    async def story(cluster: TtlCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: TtlCluster, clerk: Clerk) -> None:
         for number in range(12):  # so that the other group's grace period ends too
             await clerk.put(b"key %d" % number, b"v", ttl=30.0)
         here, _ = await scene(cluster, clerk)
@@ -237,4 +237,4 @@ def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
         await asyncio.sleep(3.5)
         assert not await clerk.renew({b"k": version})
 
-    run_scenario(story)
+    run_scenario(scenario)

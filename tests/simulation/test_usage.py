@@ -11,7 +11,7 @@ import pytest
 import shardkv
 from labrpc.errors import Refused
 from shardctrler.types import ShardId
-from shardkv import InvalidArgument, NotAllowed, Put, Unavailable
+from shardkv import InvalidArgument, PermissionDenied, Put, Unavailable
 from shardkv.cli.usage import hot_text, usage_text
 from shardkv.client import usage
 from shardkv.protocol import admin
@@ -86,7 +86,7 @@ def test_a_scan_is_exact_while_shards_move_and_a_leader_dies(
     model = {b"p%d/%d" % (n % 5, n): bytes(rng.randrange(300)) for n in range(300)}
     sizes = {key: len(key) + len(value) for key, value in model.items()}
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         cluster = world.cluster
         await world.ops.put_many(model)
 
@@ -109,7 +109,7 @@ def test_a_scan_is_exact_while_shards_move_and_a_leader_dies(
             assert [*report.largest] == sorted(sizes.items(), key=lambda p: (-p[1], p[0]))[:5]
         await disturbing
 
-    with_users(story, seed=seed)
+    with_users(scenario, seed=seed)
 
 
 def test_prefix_overflow_keeps_largest_and_reports_error_bound(
@@ -117,7 +117,7 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
 ) -> None:
     monkeypatch.setattr(usage, "PREFIXES_MAX", 16)
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put_many({f"{n:03}/k": "v" for n in range(100)})
         await world.ops.put_many({f"big/{n:02}": bytes(94) for n in range(20)})
         report = await world.ops.usage(limit=100)
@@ -126,13 +126,13 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
         assert len(report.prefixes) <= 16
         assert "too many prefixes" in usage_text(report, 10)
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(size_scan, "STEP_BYTES_MAX", 25_000)
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put_many({f"web/{{a}}{n}": bytes(10_000) for n in range(5)})
         shard = shard_of(b"{a}")
         gid, to = world.leader_of(shard)
@@ -147,11 +147,11 @@ def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) 
         with pytest.raises(Refused, match="shard out of range"):
             await step(SHARDS)
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_key_names_need_permission_to_list_the_prefix() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         for _ in range(3):
             await world.ops.put_many({"web/a": "1", "other/secret": "1"})
         reader, watcher = world.clerk(READER), world.clerk(WATCHER)
@@ -159,16 +159,16 @@ def test_key_names_need_permission_to_list_the_prefix() -> None:
         assert [one.key for one in (await reader.hot("web/")).written_keys] == [b"web/a"]
         for report in (reader.usage, reader.hot):
             for prefix in ("", "web", "other/"):
-                with pytest.raises(NotAllowed, match="list keys"):
+                with pytest.raises(PermissionDenied, match="list keys"):
                     await report(prefix)
         shards_only = await watcher.hot(limit=0)
         assert shards_only.shards and not shards_only.written_keys
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put("k", "v")
         *older, last = world.cluster.nodes.values()
         for node in older:
@@ -182,11 +182,11 @@ def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
             with pytest.raises(Unavailable, match="older version"):
                 await report()
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_without_a_quorum_a_scan_fails_and_traffic_is_partial() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put("k", "v")
         await world.ops.hot()
         for node in [*world.cluster.nodes.values()][:2]:
@@ -195,12 +195,12 @@ def test_without_a_quorum_a_scan_fails_and_traffic_is_partial() -> None:
             await world.ops.usage(timeout=3)
         assert [*(await world.ops.hot()).missing] == ["n1", "n2"]
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.slow
 def test_rates_stay_right_when_a_shard_moves() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         kv, shard = world.ops, shard_of(b"{a}1")
 
         async def move() -> None:
@@ -223,14 +223,14 @@ def test_rates_stay_right_when_a_shard_moves() -> None:
         )
         assert "writes/s  key" in hot_text(report, 10)
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.slow
 def test_http_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shard_sizes, "PAUSE_SECONDS", 5)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
 
@@ -259,4 +259,13 @@ def test_http_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         await asyncio.sleep(1)
         assert await total("shardkv_shard_keys") == 2
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
+
+
+def test_hot_waits_until_a_new_stores_node_has_registered() -> None:
+    async def main() -> None:
+        async with shardkv.aio.open(":memory:") as kv:
+            assert not (await kv.hot()).missing
+
+    for _ in range(5):
+        asyncio.run(main())

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.host.replica import Replica
 from raft.types import GroupId
@@ -30,19 +30,19 @@ from tests.support.seeds import some
 BY_HAND = HealPolicy(heal=False)
 G1, G2 = GroupId(1), GroupId(2)
 
-Story = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
 
 
-def play(story: Story, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any) -> None:
+def play(scenario: Scenario, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"verify/{seed}"), heal=heal, nshards=8, **shape)
+        cluster = SimCluster(RngStreams(f"verify/{seed}"), heal=heal, nshards=8, **shape)
         cluster.controllers = [node.address for node in cluster.nodes.values()]
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
         while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.05)
-        await story(cluster, clerk, admin)
+        await scenario(cluster, clerk, admin)
         cluster.observer.finish()
         await clerk.close()
         await admin.close()
@@ -129,7 +129,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     """With only three nodes, the new replica is on the same node and is filled by the others."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster)
         node, replica = held(cluster, G1, leads=leads)
 
@@ -150,7 +150,7 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
         assert sum(one.found for one in inspectors) == 1
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(story, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
+    play(scenario, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     The divergent replica's log is then the only second copy, and is needed to restore the group.
     """
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster)
         node, replica = held(cluster, G1)
         (lost,) = [
@@ -184,7 +184,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
         await lost.start()
         await until(lambda: cluster.is_converged(G1), 60, "the group is whole")
 
-    play(story, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
+    play(scenario, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
 
 
 @pytest.mark.slow
@@ -192,7 +192,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     ("replicas", "heal"), [(2, True), (3, False)], ids=["one of two", "healing is off"]
 )
 def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, heal: bool) -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         inspectors = inspecting(cluster, heal=heal)
         _, replica = held(cluster, G1)
 
@@ -205,13 +205,13 @@ def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, h
         assert warning.startswith("group 1, shard 3: the replica"), warning
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(story, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
+    play(scenario, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for number in range(150):
             await clerk.put(f"large/{number}", b"x" * 60_000)
         async with writing(clerk) as done:
@@ -228,12 +228,12 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
                     assert gid == 0 or done[0] > before, "verification must not block writes"
             assert moving, "some shards must be compared during migration"
 
-    play(story, seed, groups=2)
+    play(scenario, seed, groups=2)
 
 
 @pytest.mark.slow
 def test_divergent_replica_and_shard_are_reported() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, replica = held(cluster, G1)
         async with writing(clerk):
             await asyncio.sleep(1)
@@ -244,11 +244,11 @@ def test_divergent_replica_and_shard_are_reported() -> None:
         assert not found.verdict.undecided
         assert (await run_verifier(cluster, GroupId(0))).verdict.divergent == ()
 
-    play(story, 1, groups=1)
+    play(scenario, 1, groups=1)
 
 
 def test_simulator_detects_divergent_replica() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         assert await compare_replicas(cluster, G1)
         corrupt_replica(replica, b"k", 3)
@@ -256,14 +256,14 @@ def test_simulator_detects_divergent_replica() -> None:
         await compare_replicas(cluster, G1)
 
     with pytest.raises((InvariantBroken, Unhandled), match="R6: group 1"):
-        play(story, 6, groups=1)
+        play(scenario, 6, groups=1)
 
 
 @pytest.mark.slow
 def test_warning_clears_soon_after_divergence_is_repaired() -> None:
     """The warning must not persist until the shard's next scheduled check, a day later."""
 
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         corrupt_replica(replica, b"k", 3)
         inspectors = inspecting(cluster, heal=False, round_seconds=24 * 3600.0)
@@ -276,11 +276,11 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
         await until(lambda: not inspector.warnings, 2 * RECHECK_SECONDS, "no warning")
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(story, 7, groups=1)
+    play(scenario, 7, groups=1)
 
 
 def test_divergence_between_two_replicas_is_undecided() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         corrupt_replica(replica, b"k", 3)
 
@@ -288,11 +288,11 @@ def test_divergence_between_two_replicas_is_undecided() -> None:
 
         assert found.verdict == ((), (3,), {})
 
-    play(story, 2, groups=1, replicas=2)
+    play(scenario, 2, groups=1, replicas=2)
 
 
 def test_unresponsive_replica_is_skipped() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         cluster.nodes[node].crash()
 
@@ -301,11 +301,11 @@ def test_unresponsive_replica_is_skipped() -> None:
         assert dict(found.skipped) == {node: "the node is not responding"}
         assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
-    play(story, 3, groups=1)
+    play(scenario, 3, groups=1)
 
 
 def test_node_without_verify_support_is_skipped_and_reported() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         transport = cluster.nodes[node].transport
         assert transport is not None
@@ -317,12 +317,12 @@ def test_node_without_verify_support_is_skipped_and_reported() -> None:
         assert dict(found.skipped) == {node: UNSUPPORTED}
         assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
-    play(story, 5, groups=1)
+    play(scenario, 5, groups=1)
 
 
 @pytest.mark.slow
 def test_concurrent_verifications_report_no_false_divergence() -> None:
-    async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         async with writing(clerk):
             for _ in range(5):
                 both = await asyncio.gather(
@@ -332,4 +332,4 @@ def test_concurrent_verifications_report_no_false_divergence() -> None:
                     assert found.failure or found.verdict == ((), (), {}), found
                 assert any(not found.failure for found in both)
 
-    play(story, 4, groups=1)
+    play(scenario, 4, groups=1)

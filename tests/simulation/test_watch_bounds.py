@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
@@ -114,7 +114,7 @@ def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.M
     draw(rng, monkeypatch)
 
     async def main() -> None:
-        cluster = SimCluster(Chance(f"watch bounds/{seed}"), nodes=3, groups=2, nshards=6)
+        cluster = SimCluster(RngStreams(f"watch bounds/{seed}"), nodes=3, groups=2, nshards=6)
         kv, controller = await cluster.bootstrap()
         other, others = cluster.client()
         store, away = Store(kv, rng), []

@@ -7,7 +7,7 @@ import pytest
 from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import WatchState
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, WatchPosition
 from shardkv.server.change_feed import ChangedKey, ChangeFeed, RecentChanges
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
@@ -66,7 +66,9 @@ def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
         places = [
             place
             if place.mark is None
-            else WatchPosition((shard,), Mark(self.server.machine.epoch(shard), place.mark.index))
+            else WatchPosition(
+                (shard,), ShardPosition(self.server.machine.epoch(shard), place.mark.index)
+            )
             for place in question.positions
             for shard in place.shards
         ]

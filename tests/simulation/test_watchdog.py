@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from simulator import watchdog
-from simulator.watchdog import Hung, run_with_watchdog
+from simulator.watchdog import RunHung, run_with_watchdog
 
 ROOT = Path(__file__).parents[2]
 
@@ -59,7 +59,7 @@ def test_a_hung_run_fails_with_its_seed_and_the_innermost_function(hang, monkeyp
     async def main() -> None:
         await asyncio.create_task(outer())
 
-    with pytest.raises(Hung, match=f"in {hang.__name__}") as caught:
+    with pytest.raises(RunHung, match=f"in {hang.__name__}") as caught:
         run_with_watchdog(main(), virtual_seconds=60, seed=4711)
 
     assert caught.value.__notes__ == ["seed: 4711"]

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.host.host import CompactionConfig
@@ -18,7 +18,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     ChangeFeedReply,
     ChangeFeedRequest,
@@ -33,12 +33,12 @@ from tests.support.seeds import some
 
 
 def on_a_cluster(
-    story: Callable[[SimCluster, Clerk], Awaitable[None]], *, groups: int = 2, seed: int = 1
+    scenario: Callable[[SimCluster, Clerk], Awaitable[None]], *, groups: int = 2, seed: int = 1
 ) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance(f"watches/{seed}"), nodes=3, groups=groups)
+        cluster = SimCluster(RngStreams(f"watches/{seed}"), nodes=3, groups=groups)
         clerk, controller = await cluster.bootstrap()
-        await story(cluster, clerk)
+        await scenario(cluster, clerk)
         await clerk.close()
         await controller.close()
 
@@ -60,7 +60,7 @@ def tasks_of_watches() -> int:
 
 
 def test_watch_reports_changes_under_its_prefix() -> None:
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         await kv.put("config/old", "1")
         watch = await kv.watch("config/")
         await kv.put("other", "1")
@@ -71,11 +71,11 @@ def test_watch_reports_changes_under_its_prefix() -> None:
         expected = {b"config/%d" % n: b"%d" % n for n in range(20)} | {b"config/old": None}
         assert await next_changes(watch, 21) == expected
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_watch_with_existing_starts_with_current_keys() -> None:
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         for number in range(30):
             await kv.put(f"a{number}", "x")
         watch = await kv.watch("a", existing=True)
@@ -84,24 +84,24 @@ def test_watch_with_existing_starts_with_current_keys() -> None:
         await kv.put("a1", "y")
         assert await anext(watch) == Change(b"a1", b"y", (await kv.get_row("a1")).version)
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_single_key_watch_ignores_other_keys() -> None:
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("", key="boss")
         await kv.put("boss 2", "x")
         await kv.put("boss", "n1")
 
         assert await next_changes(watch, 1) == {b"boss": b"n1"}
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_change_is_delivered_immediately() -> None:
     """Delivery must not wait for the long poll to time out."""
 
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         await asyncio.sleep(40)  # some polls have returned without a change
         loop = asyncio.get_running_loop()
@@ -111,12 +111,12 @@ def test_change_is_delivered_immediately() -> None:
 
         assert loop.time() - begun < 0.05
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
 def test_watch_continues_across_failovers() -> None:
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         expected: dict[bytes, bytes | None] = {}
         found: dict[bytes, bytes | None] = {}
@@ -136,7 +136,7 @@ def test_watch_continues_across_failovers() -> None:
                 change = await anext(watch)
                 found[change.key] = change.value
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.patches
@@ -151,7 +151,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
         return await read(feed, key)
 
     async def main() -> None:
-        cluster = SimCluster(Chance("watches/read"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("watches/read"), nodes=3, groups=2)
         kv, controller = await cluster.bootstrap()
         watch = await kv.watch("a")
         await asyncio.sleep(5)
@@ -179,7 +179,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
 def test_identical_watches_share_one_poll() -> None:
     """Each watch receives every key, and closing one does not deprive the others of a response."""
 
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         watches = [await kv.watch("a") for _ in range(50)]
         await kv.put("a", "0")
         for watch in watches:
@@ -193,7 +193,7 @@ def test_identical_watches_share_one_poll() -> None:
 
         assert cluster.network.counts.calls - calls < 10 * len(watches) / 5
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
     """This must hold without writes too, although it is normally a write that clears the cache."""
     monkeypatch.setattr(change_feed, "CACHED_REPLIES_MAX", 10)
 
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         last = await kv.watch(key="last")
         for number in range(50):
             async with kv.watch(key=f"a{number}"):
@@ -211,7 +211,7 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
         await kv.put("last", "1")
         assert await next_changes(last, 1, seconds=1) == {b"last": b"1"}
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
@@ -236,7 +236,7 @@ def test_shared_watches_converge_despite_slow_or_closed_peers(
             if rest:
                 await asyncio.sleep(rng.uniform(0, rest))
 
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         loop = asyncio.get_running_loop()
         found: list[dict[bytes, Change]] = []
         listening = []
@@ -264,7 +264,7 @@ def test_shared_watches_converge_despite_slow_or_closed_peers(
             assert not task.done()
             task.cancel()
 
-    on_a_cluster(story, seed=seed)
+    on_a_cluster(scenario, seed=seed)
 
 
 def test_only_long_polls_are_coalesced() -> None:
@@ -282,7 +282,7 @@ def test_only_long_polls_are_coalesced() -> None:
     async def main() -> None:
         leader = Leader()
         questions = ChangeFeedPoller(leader)  # type: ignore[arg-type]
-        to, place = Address("n1:1"), WatchPosition((ShardId(0),), Mark(1, 1))
+        to, place = Address("n1:1"), WatchPosition((ShardId(0),), ShardPosition(1, 1))
         for wait_ms, applied in ((0, [1, 2, 3]), (1_000, [4, 4, 4])):
             question = ChangeFeedRequest(GroupId(1), 1, wait_ms, b"", False, (place,))
             if wait_ms:
@@ -296,7 +296,7 @@ def test_only_long_polls_are_coalesced() -> None:
 
 
 def test_closing_the_store_ends_its_watches() -> None:
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         waiting = asyncio.get_running_loop().create_task(next_changes(watch, 1))
         await asyncio.sleep(1)
@@ -309,14 +309,14 @@ def test_closing_the_store_ends_its_watches() -> None:
         with pytest.raises(Closed):
             kv.watch("a")
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 @pytest.mark.slow
 def test_abandoned_watch_stops_polling() -> None:
     """Polling stops on `aclose`, `async with` exit, cancellation and garbage collection."""
 
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         async with kv.watch("a") as watch:
             await kv.put("a", "1")
             await next_changes(watch, 1)
@@ -338,11 +338,11 @@ def test_abandoned_watch_stops_polling() -> None:
         assemblies = [node.assembly for node in cluster.nodes.values()]
         assert [each.change_feed.pending for each in assemblies if each is not None] == [0] * 3
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 def test_invalid_or_unavailable_watch_is_rejected() -> None:
-    async def story(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
         with pytest.raises(InvalidArgument):
             kv.watch("a", key="b")
         with pytest.raises(InvalidArgument):
@@ -356,7 +356,7 @@ def test_invalid_or_unavailable_watch_is_rejected() -> None:
         for node in cluster.nodes.values():
             await node.start()
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)
 
 
 async def led_by(cluster: SimCluster, gid: GroupId, node: SimNode) -> None:
@@ -378,7 +378,7 @@ def test_reelected_leader_resets_change_history_after_snapshot() -> None:
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance("again5"), nodes=3, groups=1,
+            RngStreams("again5"), nodes=3, groups=1,
             compaction=CompactionConfig(log_entries_max=5, keep_entries=0),
         )  # fmt: skip
         await cluster.start()
@@ -418,7 +418,7 @@ def test_watch_follows_shard_move_immediately() -> None:
     """
 
     async def main() -> None:
-        cluster = SimCluster(Chance("left"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("left"), nodes=3, groups=2)
         kv, controller = await cluster.bootstrap()
         other, others = cluster.client()
         keys = [b"%d" % number for number in range(6)]
@@ -446,7 +446,7 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
         one, two = GroupId(1), GroupId(2)
         nodes = [f"n{number}" for number in range(1, 7)]
         placement = {GroupId(0): nodes[:3], one: nodes[:3], two: nodes[3:]}
-        cluster = SimCluster(Chance("on its way"), nodes=6, groups=2, placement=placement)
+        cluster = SimCluster(RngStreams("on its way"), nodes=6, groups=2, placement=placement)
         await cluster.start()
         kv, controller = cluster.client()
         await controller.join([cluster.joining(one)])
@@ -469,7 +469,7 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
 def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "BUFFER_BYTES_MAX", 100)
 
-    async def story(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
         for number in range(20):
             await kv.put("a", b"%030d" % number)
@@ -477,4 +477,4 @@ def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) 
 
         assert await next_changes(watch, 1) == {b"a": b"%030d" % 19}
 
-    on_a_cluster(story)
+    on_a_cluster(scenario)

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from raft.errors import NotLeader, RaftError
@@ -27,7 +27,7 @@ from tests.support.seeds import some
 T = TypeVar("T")
 KEY = b"key"
 ONE, TWO = GroupId(1), GroupId(2)
-Story = Callable[["World"], Awaitable[T]]
+Scenario = Callable[["World"], Awaitable[T]]
 
 
 class World:
@@ -66,12 +66,12 @@ class World:
         raise AssertionError("it did not come true in time")
 
 
-def run_scenario(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
+def run_scenario(test_body: Scenario[T], *, nodes: int = 3, groups: int = 1) -> T:
     async def main() -> T:
-        cluster = SimCluster(Chance("reads"), nodes=nodes, groups=groups)
+        cluster = SimCluster(RngStreams("reads"), nodes=nodes, groups=groups)
         clerk, admin = await cluster.bootstrap()
         await clerk.put(b"warm", b"")
-        result = await story(World(cluster, clerk, admin))
+        result = await test_body(World(cluster, clerk, admin))
         cluster.observer.finish()
         return result
 
@@ -82,19 +82,19 @@ def run_scenario(story: Story[T], *, nodes: int = 3, groups: int = 1) -> T:
 
 
 def test_spread_reads_are_fresh_and_served_by_followers() -> None:
-    async def story(world: World) -> int:
+    async def test_body(world: World) -> int:
         for number in range(30):
             await world.clerk.put(KEY, b"%d" % number)
             assert await world.clerk.get(KEY, consistency="spread") == b"%d" % number
         return world.cluster.observer.probes["read confirmed on a follower"]
 
-    assert run_scenario(story) >= 15, "two of three replicas are followers"
+    assert run_scenario(test_body) >= 15, "two of three replicas are followers"
 
 
 def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> None:
     """The leader's reply carries the commit index (`ForwardedReads.handle_reply`)."""
 
-    async def story(world: World) -> float:
+    async def test_body(world: World) -> float:
         loop, longest = asyncio.get_running_loop(), 0.0
         for number in range(30):
             await world.clerk.put(KEY, b"%d" % number)
@@ -103,13 +103,13 @@ def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> N
             longest = max(longest, loop.time() - began)
         return longest
 
-    assert run_scenario(story) < 0.05
+    assert run_scenario(test_body) < 0.05
 
 
 def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
     """The result could be stale (safeguard D11), so the clerk uses other replicas."""
 
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         follower = world.node(ONE, leads=False)
         await world.clerk.put(KEY, b"old")
         world.cut_off(follower)
@@ -122,11 +122,11 @@ def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
         with pytest.raises(RaftError):
             await follower.host.replicas[ONE].read_barrier()
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_concurrent_follower_reads_share_one_read_index() -> None:
-    async def story(world: World) -> int:
+    async def test_body(world: World) -> int:
         follower = world.node(ONE, leads=False)
         assert follower.host is not None
         replica = follower.host.replicas[ONE]
@@ -134,7 +134,7 @@ def test_concurrent_follower_reads_share_one_read_index() -> None:
         await asyncio.gather(*[replica.read_barrier() for _ in range(300)])
         return replica.reads._context_counter - before
 
-    assert run_scenario(story) <= 2, "at most one periodic request may fall in between"
+    assert run_scenario(test_body) <= 2, "at most one periodic request may fall in between"
 
 
 # Stale reads
@@ -146,7 +146,7 @@ def test_max_age_zero_is_linearizable_on_just_confirmed_replica() -> None:
 
     async def main() -> None:
         quick = HEALTHY.with_(delay_seconds_min=0.00005, delay_seconds_max=0.00015)
-        cluster = SimCluster(Chance("quick"), nodes=3, groups=1, faults=quick)
+        cluster = SimCluster(RngStreams("quick"), nodes=3, groups=1, faults=quick)
         await cluster.start()
         clerk, admin = cluster.client()
         busy, _ = cluster.client()
@@ -180,7 +180,7 @@ async def leaderless(world: World) -> SimNode:
 def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
     """The bound counts from the last moment that a leader had a quorum."""
 
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         await leaderless(world)
 
         assert await world.clerk.get(KEY, consistency="stale", max_age=30.0) == b"value"
@@ -191,13 +191,13 @@ def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
         with pytest.raises(Unavailable):
             await world.clerk.get(KEY, consistency="spread", timeout=2.0)
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_new_client_serves_stale_reads_without_controller() -> None:
     """The newest configuration is unknown, but any configuration will do for a stale read."""
 
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         await leaderless(world)
         fresh, _ = world.cluster.client()
 
@@ -208,11 +208,11 @@ def test_new_client_serves_stale_reads_without_controller() -> None:
         rows = another.list(consistency="stale", max_age=30.0)
         assert [row.key async for row in rows] == [KEY, b"warm"]
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         last = await leaderless(world)
         last.crash()
         await last.start()
@@ -221,11 +221,11 @@ def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
         with pytest.raises(TooStale, match="no replica knows how stale it is"):
             await world.clerk.get(KEY, consistency="stale", max_age=60.0)
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
-    async def story(world: World) -> list[int]:
+    async def test_body(world: World) -> list[int]:
         await world.clerk.put(KEY, b"value")
         await asyncio.sleep(2 * REFRESH_SECONDS)
         replicas = [node.host.replicas[ONE] for node in world.cluster.nodes.values() if node.host]
@@ -237,17 +237,17 @@ def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
         assert [replica.reads.in_flight for replica in followers] == before
         return [world.cluster.observer.probes["read confirmed on a follower"] - rounds]
 
-    assert run_scenario(story) == [0]
+    assert run_scenario(test_body) == [0]
 
 
 def test_max_age_zero_is_linearizable() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         for number in range(20):
             await world.clerk.put(KEY, b"%d" % number)
             value = await world.clerk.get(KEY, consistency="stale", max_age=0)
             assert value == b"%d" % number
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 # Sessions
@@ -263,7 +263,7 @@ async def lagging(world: World) -> SimNode:
 
 
 def test_stale_read_sees_own_write_only_with_a_session() -> None:
-    async def story(world: World) -> tuple[set[bytes | None], set[bytes | None]]:
+    async def test_body(world: World) -> tuple[set[bytes | None], set[bytes | None]]:
         await lagging(world)
         session = world.clerk.session()
         await world.clerk.put(KEY, b"new", session=session)
@@ -274,14 +274,14 @@ def test_stale_read_sees_own_write_only_with_a_session() -> None:
         }
         return plain, own
 
-    plain, own = run_scenario(story)
+    plain, own = run_scenario(test_body)
 
     assert plain == {b"old", b"new"}, "a read without a session must see both values"
     assert own == {b"new"}
 
 
 def test_a_token_carries_a_session_to_another_process() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         await lagging(world)
         session = world.clerk.session()
         await world.clerk.put(KEY, b"new", session=session)
@@ -291,11 +291,11 @@ def test_a_token_carries_a_session_to_another_process() -> None:
             row = await other.get_row(KEY, consistency="stale", max_age=60, session=later)
             assert row == Row(b"new", Version(2))
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_session_reads_are_monotonic() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         await lagging(world)
         await world.clerk.put(KEY, b"new")  # outside the session
         session = world.clerk.session()
@@ -306,14 +306,14 @@ def test_session_reads_are_monotonic() -> None:
         assert seen.count(b"new") > 0
         assert b"old" not in seen[seen.index(b"new") :]
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 @pytest.mark.slow
 def test_a_token_survives_the_shards_moves() -> None:
     """The shard moves to another group, whose log has different indexes, and back again."""
 
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         clerk, cluster = world.clerk, world.cluster
         for number in range(100):  # so that indexes of the two groups are far apart
             await clerk.put(b"elsewhere %d" % number, b"")
@@ -335,7 +335,7 @@ def test_a_token_survives_the_shards_moves() -> None:
                     assert row.value == b"value", (gid, number)
             await clerk.get(KEY, consistency="stale", session=session)
 
-    run_scenario(story, nodes=6, groups=2)
+    run_scenario(test_body, nodes=6, groups=2)
 
 
 # Lists
@@ -350,7 +350,7 @@ async def fill(clerk: Clerk, count: int) -> list[bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["linearizable", "spread", "stale"])
 def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         keys = await fill(world.clerk, 3000)
         how: Any = {"consistency": consistency, "max_age": 0 if consistency == "stale" else None}
 
@@ -361,12 +361,12 @@ def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
         some = [row.key async for row in world.clerk.list(b"key 01", after=b"key 01234", limit=3)]
         assert some == keys[1235:1238]
 
-    run_scenario(story, nodes=6, groups=3)
+    run_scenario(test_body, nodes=6, groups=3)
 
 
 @pytest.mark.slow
 def test_listing_continues_while_shards_move() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         keys = await fill(world.clerk, 2000)
         listed: list[bytes] = []
         async for row in world.clerk.list(b"key "):
@@ -376,11 +376,11 @@ def test_listing_continues_while_shards_move() -> None:
                 await world.admin.move(ShardId(shard), GroupId(shard % 3 + 1))
         assert listed == keys
 
-    run_scenario(story, nodes=6, groups=3)
+    run_scenario(test_body, nodes=6, groups=3)
 
 
 def test_page_token_survives_move_and_is_bound_to_its_listing() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         clerk = world.clerk
         keys = await fill(clerk, 50)
         first = await clerk.list_page(b"key ", limit=20)
@@ -409,12 +409,12 @@ def test_page_token_survives_move_and_is_bound_to_its_listing() -> None:
         with pytest.raises(InvalidArgument, match="different listing"):
             await clerk.list_page(b"key", token=first.token)
 
-    run_scenario(story, nodes=6, groups=2)
+    run_scenario(test_body, nodes=6, groups=2)
 
 
 @pytest.mark.slow
 def test_page_is_limited_to_1000_rows_or_1_mib() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         clerk = world.clerk
         await fill(clerk, 1100)
         assert len((await clerk.list_page(b"key ", limit=10**9)).rows) == 1000
@@ -425,11 +425,11 @@ def test_page_is_limited_to_1000_rows_or_1_mib() -> None:
         rows = [row async for row in clerk.list(b"large ", values=True)]
         assert [len(row.value or b"") for row in rows] == [400_000] * 5
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_prefix_with_hash_tag_queries_one_shard() -> None:
-    async def story(world: World) -> list[int]:
+    async def test_body(world: World) -> list[int]:
         clerk = world.clerk
         await asyncio.gather(*[clerk.put(b"{tag}%d" % number, b"") for number in range(5)])
         asked: list[int] = []
@@ -445,7 +445,7 @@ def test_prefix_with_hash_tag_queries_one_shard() -> None:
         assert rows == [b"{tag}%d" % number for number in range(5)]
         return asked
 
-    asked = run_scenario(story, nodes=6, groups=3)
+    asked = run_scenario(test_body, nodes=6, groups=3)
     assert len(asked) == 1
     assert asked[0] < 60, "one shard, not twelve"
 
@@ -457,23 +457,23 @@ def test_prefix_with_hash_tag_queries_one_shard() -> None:
     ids=["no such key", "after the prefix", "after the last", "above all"],
 )
 def test_listing_without_matches_is_empty(prefix: bytes, after: bytes | None) -> None:
-    async def story(world: World) -> list[bytes]:
+    async def test_body(world: World) -> list[bytes]:
         await fill(world.clerk, 100)
         return [row.key async for row in world.clerk.list(prefix, after=after)]
 
-    assert run_scenario(story) == []
+    assert run_scenario(test_body) == []
 
 
 def test_keys_of_any_bytes_are_listed_exactly() -> None:
     keys = [b"\x00", b"\x00\x00", b"..", b"/", b"a/../b", b"\xff" * 10, b"\xff", b"d", b"k\n"]
 
-    async def story(world: World) -> list[bytes]:
+    async def test_body(world: World) -> list[bytes]:
         for key in keys:
             await world.clerk.put(key, key)
         await world.clerk.delete(b"warm")
         return [row.key async for row in world.clerk.list()]
 
-    assert run_scenario(story) == sorted(keys)
+    assert run_scenario(test_body) == sorted(keys)
 
 
 # Safeguard H11
@@ -486,7 +486,7 @@ def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
     keeps receiving its peers' replies for the other group.
     """
 
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         cluster, clerk = world.cluster, world.clerk
         assert (
             clerk._internals.config is not None
@@ -515,7 +515,7 @@ def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:
         with pytest.raises((NotLeader, RaftError)):
             await asyncio.wait_for(old.host.replicas[TWO].read_barrier(), 3.0)
 
-    run_scenario(story, nodes=3, groups=2)
+    run_scenario(test_body, nodes=3, groups=2)
 
 
 def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
@@ -545,17 +545,17 @@ def test_weaker_reads_keep_their_guarantees_under_faults(seed: int) -> None:
 
 
 def test_an_absent_key_is_absent_everywhere() -> None:
-    async def story(world: World) -> set[Row]:
+    async def test_body(world: World) -> set[Row]:
         return {
             await world.clerk.get_row(b"nothing", consistency=consistency)
             for consistency in ("linearizable", "spread", "stale")
         }
 
-    assert run_scenario(story) == {ABSENT}
+    assert run_scenario(test_body) == {ABSENT}
 
 
 def test_rejected_write_advances_its_session() -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         other, _ = world.cluster.client()
         version = await world.clerk.put(KEY, b"old")
         await asyncio.sleep(1.0)
@@ -569,13 +569,13 @@ def test_rejected_write_advances_its_session() -> None:
             row = await other.get_row(KEY, consistency="stale", session=other.session(str(session)))
             assert row.version == newest
 
-    run_scenario(story)
+    run_scenario(test_body)
 
 
 def test_session_listing_works_during_and_after_shard_move(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(world: World) -> None:
+    async def test_body(world: World) -> None:
         await world.clerk.put(KEY, b"1")
         late, _ = world.cluster.client()
         await late.put(KEY, b"2")  # it knows this configuration
@@ -600,4 +600,4 @@ def test_session_listing_works_during_and_after_shard_move(
         await world.clerk.put(KEY, b"4", session=session)
         assert await listed(late) == [KEY]
 
-    run_scenario(story, nodes=6, groups=2)
+    run_scenario(test_body, nodes=6, groups=2)

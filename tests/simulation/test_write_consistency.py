@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from raft.core.membership import VOTERS_MAX
@@ -68,7 +68,9 @@ class World:
 
 def simulate(scenario, *, seed="all", nodes=3, groups=1, write_quorum=0):
     async def main():
-        cluster = SimCluster(Chance(seed), nodes=nodes, groups=groups, write_quorum=write_quorum)
+        cluster = SimCluster(
+            RngStreams(seed), nodes=nodes, groups=groups, write_quorum=write_quorum
+        )
         kv, admin = await cluster.bootstrap()
         await kv.put("k", "old")
         await asyncio.sleep(1)

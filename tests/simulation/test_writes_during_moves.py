@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.limits import CHUNK_BYTES_MAX, FREEZE_BYTES
 from shardkv.protocol import commands
@@ -36,7 +36,7 @@ SOURCE, DESTINATION = 2, 3
 OWNERS = (SOURCE, SOURCE, 1, 4)
 ROUNDS = 6
 DELETED = (b"delete", b"one delete", b"batch delete", b"range/1", b"range/2", b"expires")
-NOT_SENT = {commands.OpenSessionFor, commands.Settle, commands.Forget}
+NOT_SENT = {commands.OpenSessionFor, commands.ResolveOutcome, commands.ForgetOutcomes}
 """These need a restricted user or a crashed client, or are sent some time later."""
 
 
@@ -135,13 +135,15 @@ async def move_while_writing(monkeypatch, crash=None):
         if is_moving and machine.change_count(0) > before:
             decoded = decode(command) if isinstance(command, bytes) else command
             tracked.add(type(decoded))
-            tracked.update([type(decode(decoded.command))] if type(decoded) is commands.At else [])
+            tracked.update(
+                [type(decode(decoded.command))] if type(decoded) is commands.WithShardTimes else []
+            )
         return answer
 
     is_moving, test_context = False, copy_context()
     monkeypatch.setattr(TransferSource, "pull", delayed_pull)
     monkeypatch.setattr(StoreMachine, "apply", observed_apply)
-    cluster = SimCluster(Chance("writes"), nodes=3, groups=4, nshards=SHARDS, keeps=("{",))
+    cluster = SimCluster(RngStreams("writes"), nodes=3, groups=4, nshards=SHARDS, keeps=("{",))
     clerk, admin = await cluster.bootstrap()
     for shard, gid in enumerate(OWNERS):
         await move(cluster, admin, shard, gid)

@@ -8,7 +8,7 @@ from tests.support.processes import Cluster, ProgramResult
 def protect(cluster: Cluster, *, keep_keys: bool = False, **env: str) -> Path:
     """Create the operator `ops`, enable authentication, and return the operator's token file.
 
-    Afterwards, `cluster.eyes()` and `as_ops` use that token. `cluster.cli` is unauthenticated
+    Afterwards, the status poller and `as_ops` use that token. `cluster.cli` is unauthenticated
     unless it gets `SHARDKV_TOKEN_FILE=...`. `env` has any other variables that commands need, such
     as `SHARDKV_TLS_CA`.
     """

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import NamedTuple
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from raft.host.host import CompactionConfig
@@ -64,7 +64,7 @@ class Scene(NamedTuple):
 async def quiet_cluster(
     name: str, *, groups: int = 3, joined: int = 2, compaction: CompactionConfig | None = None
 ) -> AsyncIterator[Scene]:
-    chance = Chance(name)
+    chance = RngStreams(name)
     heal = HealPolicy(heal=False, uneven_seconds=1e6)
     cluster = SimCluster(
         chance, nodes=4, groups=groups, nshards=max(6, groups), heal=heal, compaction=compaction

@@ -9,14 +9,14 @@ from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.txn.transaction import to_wire_check, to_wire_write
-from shardkv.transactions import Checked, Done, Written
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from tests.support.fake_store import FakeStore
 
 T = TypeVar("T")
 
 
 def with_clerk(
-    story: Callable[[FakeStore, Clerk], Awaitable[T]],
+    scenario: Callable[[FakeStore, Clerk], Awaitable[T]],
     store: FakeStore | None = None,
     **options: Any,
 ) -> T:
@@ -26,7 +26,7 @@ def with_clerk(
         world = store or FakeStore()
         clerk = Clerk(world, world, rng=Random("clerk"), **options)  # type: ignore[arg-type]
         try:
-            result = await story(world, clerk)
+            result = await scenario(world, clerk)
             engine = clerk._operations
             assert not engine._pending, "a finished operation is still pending"
             assert (engine._budget.operations, engine._budget.size) == (0, 0)
@@ -42,10 +42,10 @@ def with_clerk(
 
 async def plain_txn(
     internals: ClientInternals,
-    checks: Sequence[Checked],
-    writes: Sequence[Written],
+    checks: Sequence[TxnCheck],
+    writes: Sequence[TxnWrite],
     timeout: float | None,
-) -> Done:
+) -> TxnResult:
     """Run a transaction as `Clerk.txn` does, from a patched method of `ClientInternals`."""
     conditions = tuple(starmap(to_wire_check, enumerate(checks)))
     changes = tuple(starmap(to_wire_write, enumerate(writes)))

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from labrpc.grpc.direct import DirectConnection, connect
-from labrpc.grpc.direct_port import DirectPort, Offer
+from labrpc.grpc.direct_port import DirectOffer, DirectPort
 from tests.support.wire import SOON
 
 HOST = "127.0.0.1"
@@ -14,7 +14,9 @@ PATIENCE = (SOON, SOON)
 
 
 @asynccontextmanager
-async def offered(tls: ssl.SSLContext | None = None) -> AsyncIterator[tuple[DirectPort, Offer]]:
+async def offered(
+    tls: ssl.SSLContext | None = None,
+) -> AsyncIterator[tuple[DirectPort, DirectOffer]]:
     """Yield a listener on an ephemeral port, and its one pending offer."""
     port = DirectPort(tls)
     await port.open(HOST, 1)

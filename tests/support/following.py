@@ -106,7 +106,7 @@ class History:
                 count += 1
         return count
 
-    async def verify(self) -> list[replay.Verified]:
+    async def verify(self) -> list[replay.SeriesVerification]:
         @asynccontextmanager
         async def scratch():
             yield MemoryDisk()

@@ -7,7 +7,7 @@ from itertools import cycle
 from math import inf
 from random import Random
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
@@ -97,7 +97,7 @@ async def begun(
     """Start one group on three nodes, leave the other nodes empty, and start a writing client."""
     placement = {CONTROLLER: list(OLD), FIRST: list(OLD)}
     cluster = SimCluster(
-        Chance(f"growth/{seed}"),
+        RngStreams(f"growth/{seed}"),
         nodes=nodes,
         groups=groups,
         nshards=shards,

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -24,21 +24,21 @@ POLICY = HealPolicy(
     manual_transfer_seconds=5.0,
 )  # fmt: skip
 
-Story = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
 
 
-def play(story: Story, seed: object, **shape: Any) -> None:
+def play(scenario: Scenario, seed: object, **shape: Any) -> None:
     """Run a scenario on a cluster in which all groups have joined."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance(f"healing/{seed}"), heal=POLICY, **shape)
+        cluster = SimCluster(RngStreams(f"healing/{seed}"), heal=POLICY, **shape)
         cluster.controllers = [node.address for node in cluster.nodes.values()]
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
         await until(lambda: cluster.is_stable_at(number), 30, "the cluster serves")
         await until(lambda: all_known(cluster), 10, "every node has registered")
-        await story(cluster, clerk, admin)
+        await scenario(cluster, clerk, admin)
         cluster.observer.finish()
         await clerk.close()
         await admin.close()

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
@@ -53,7 +53,7 @@ class Sides:
 
 
 def run_scenario(
-    story: Callable[[Sides], Awaitable[None]],
+    scenario: Callable[[Sides], Awaitable[None]],
     keeps: tuple[str, ...] = ("cart/",),
     *,
     groups: int = 1,
@@ -64,7 +64,7 @@ def run_scenario(
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance("kept"),
+            RngStreams("kept"),
             nodes=3,
             groups=groups,
             nshards=2,
@@ -78,7 +78,7 @@ def run_scenario(
         here, controller = cluster.client()
         await there.put("cart/7", "tea")
         await asyncio.sleep(3)
-        await story(Sides(cluster, there, here, admin))
+        await scenario(Sides(cluster, there, here, admin))
         for each in (here, there, controller, admin):
             await each.close()
 

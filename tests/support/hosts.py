@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.network import SimNetwork, SimTransport
 from labrpc.transport import Address, Channel
@@ -138,7 +138,7 @@ class World:
         compaction: CompactionConfig | None = None,
         leases: LeaseOptions | None = None,
     ) -> None:
-        self.chance = Chance(seed)
+        self.chance = RngStreams(seed)
         self.network = SimNetwork(self.chance)
         self.config = config or RaftConfig()
         self.compaction = compaction

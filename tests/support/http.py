@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
@@ -345,7 +345,7 @@ class World:
 
 def with_world(
     directory: Path,
-    story: Callable[[World], Awaitable[T]],
+    scenario: Callable[[World], Awaitable[T]],
     *,
     fronts: int = 1,
     joined: int = 2,
@@ -354,7 +354,7 @@ def with_world(
     """Run a scenario on a stable cluster, in virtual time."""
 
     async def main() -> T:
-        cluster = SimCluster(Chance("http"), nodes=NODES, groups=2, replicas=3, nshards=4)
+        cluster = SimCluster(RngStreams("http"), nodes=NODES, groups=2, replicas=3, nshards=4)
         await cluster.start()
         clerk, client = cluster.client()
         number = await client.join([cluster.joining(gid) for gid in cluster.gids[:joined]])
@@ -373,7 +373,7 @@ def with_world(
                 while not _knows(node.assembly.feed.view, number):  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         try:
-            return await story(World(cluster, doors))
+            return await scenario(World(cluster, doors))
         finally:
             for service in (*doors, *recorders):
                 await service.close()

@@ -11,7 +11,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.selection import select
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.files import chunk_key, idempotency_record_key
-from shardkv.protocol.internal_keys import Form
+from shardkv.protocol.internal_keys import KeyFormat
 from shardkv.protocol.redis_segments import MARK, new_home, segment_key
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
@@ -30,7 +30,7 @@ class Example(NamedTuple):
 
     key: bytes
     value: bytes
-    form: Form | None = None
+    form: KeyFormat | None = None
     is_internal: bool = False
     ttl: float | None = None
     follows: bytes | None = None
@@ -149,7 +149,7 @@ def selections(examples: Iterable[Example]) -> list[Selected]:
     return list(dict.fromkeys(found))
 
 
-def selections_for(form: Form) -> list[Selected]:
+def selections_for(form: KeyFormat) -> list[Selected]:
     """Return the selections around the examples of a form, and around the keys that they follow."""
     own = [each for each in EXAMPLES if each.form is form and not each.key.endswith(b"/0")]
     followed = {each.follows for each in own}

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from labrpc.errors import Refused
 from labrpc.grpc.authorization import PeerInfo
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
@@ -121,19 +121,19 @@ class AuthorizedCluster:
 
 
 def with_users(
-    story: Callable[[AuthorizedCluster], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
+    scenario: Callable[[AuthorizedCluster], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
 ) -> T:
     """Run a scenario on a stable cluster of three nodes and two groups, in virtual time."""
 
     async def main() -> T:
-        cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
+        cluster = SimCluster(RngStreams(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
         await cluster.start()
         judged = AuthorizedCluster(cluster, Authenticator(UserIndex(1, table), silent))
         async with judged.closing:
             number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
             while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
-            return await story(judged)
+            return await scenario(judged)
 
     return run(main())
 

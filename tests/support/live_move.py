@@ -12,7 +12,13 @@ from shardkv.limits import CHUNK_BYTES_MAX
 from shardkv.migration.plan import due_install, due_steps, matches_pull
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import decode
-from shardkv.protocol.commands import At, Drop, Freeze, Raise, cursor_counter
+from shardkv.protocol.commands import (
+    Drop,
+    Freeze,
+    RaiseFeatureLevel,
+    WithShardTimes,
+    cursor_counter,
+)
 from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.phases import Phase
 from shardkv.types import DONE, Code
@@ -22,7 +28,7 @@ from tests.support.stores import A, B, Group, configures
 SHARDS = 3
 NUMBER = ConfigNumber(2)
 """The configuration that moves the shards."""
-NOT_SERVED = (Code.WRONG_GROUP, Code.NOT_READY, Code.ELSEWHERE)
+NOT_SERVED = (Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL)
 CATCH_UP_ROUNDS = 2
 STEPS_MAX = 1000
 
@@ -99,7 +105,9 @@ class LiveMove:
         Args:
             before, after: Migration commands that share the entry.
         """
-        inner = decode(commands[0].command) if isinstance(commands[0], At) else commands[0]
+        inner = (
+            decode(commands[0].command) if isinstance(commands[0], WithShardTimes) else commands[0]
+        )
         answers = self.owner(inner.shard).entry(*before, *commands, *after)[len(before) :]
         for command, answer in zip(commands, answers, strict=False):
             assert answer.code is not Code.BAD_COMMAND, "the test's command is malformed"
@@ -163,7 +171,7 @@ class LiveMove:
         if reply.chunk is not None:
             assert matches_pull(pull, reply.chunk)
             if machine.level < reply.chunk.level:
-                self.destination.entry(Raise(reply.chunk.level))
+                self.destination.entry(RaiseFeatureLevel(reply.chunk.level))
             commands.append(reply.data)
             self.staged.append(reply.data)
         if (install := due_install(pull, reply.chunk, reply.end)) is not None:
@@ -192,7 +200,7 @@ class LiveMove:
 
 def raise_level(group, level):
     if level > 1:
-        assert group.entry(Raise(level)) == [DONE]
+        assert group.entry(RaiseFeatureLevel(level)) == [DONE]
 
 
 def derived_state(group, shard):

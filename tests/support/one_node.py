@@ -10,7 +10,7 @@ from functools import wraps
 from itertools import count, islice
 from typing import Any, ParamSpec
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -65,7 +65,7 @@ class OneNode:
 async def one_node(*owners: int) -> AsyncIterator[OneNode]:
     """Start a cluster in which shard `n` belongs to group `owners[n]`."""
     cluster = SimCluster(
-        Chance("one node"), nodes=1, replicas=1, groups=max(owners), nshards=len(owners)
+        RngStreams("one node"), nodes=1, replicas=1, groups=max(owners), nshards=len(owners)
     )
     node = OneNode(cluster, *await cluster.bootstrap())
     try:

@@ -222,9 +222,9 @@ class Oracle:
         self.longest: dict[str, float] = {}
         self._seen: dict[EntryId, tuple[Term, EntryKind, bytes]] = {}
 
-    def must(self, holds: bool, invariant: str, story: str) -> None:
+    def must(self, holds: bool, invariant: str, scenario: str) -> None:
         if not holds:
-            self.violations.append(f"{invariant}: {story}")
+            self.violations.append(f"{invariant}: {scenario}")
 
     def check(self) -> None:
         """Raise the first violation, if there was any."""

@@ -7,7 +7,7 @@ of byte strings, and it observes changes in the replicas' rows rather than throu
 import asyncio
 from typing import NamedTuple
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.access.table import ANYBODY, User, UserTable
 from shardkv.protocol.files import HIDDEN
@@ -170,7 +170,7 @@ def with_matrix(directory, scenario):
     """Run a scenario in virtual time."""
 
     async def main():
-        cluster = SimCluster(Chance("matrix"), nodes=1, groups=2, replicas=1, nshards=SHARDS)
+        cluster = SimCluster(RngStreams("matrix"), nodes=1, groups=2, replicas=1, nshards=SHARDS)
         clerk, controller = await cluster.bootstrap()
         (node,) = cluster.nodes.values()
         node.assembly.start_hinted_handoff(node.drive.disk(HINTS), [""], wall_ms=lambda: 0)

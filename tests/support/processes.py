@@ -524,8 +524,8 @@ class Cluster:
         """Wait until every node is running and every replica has caught up."""
 
         async def wait() -> None:
-            async with self.status_poller() as eyes:
-                await eyes.wait_caught_up(seconds)
+            async with self.status_poller() as poller:
+                await poller.wait_caught_up(seconds)
 
         run(wait(), seconds + 70)
 

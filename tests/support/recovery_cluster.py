@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import SimTransport
 from labrpc.transport import Address
@@ -19,7 +19,7 @@ from shardctrler.types import ShardId
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
-from shardkv.recovery.recover_group import Recoverer
+from shardkv.recovery.recover_group import RecoveryProcedure
 from shardkv.statemachine.epochs import CONFIG_SPAN
 from shardkv.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.statemachine.store_machine import StoreMachine
@@ -79,7 +79,7 @@ class World:
         for gid in range(1, groups + 1):
             placement[GroupId(gid)] = [f"n{3 * gid + at}" for at in (1, 2, 3)]
         self.cluster = UncheckedCluster(
-            Chance(seed),
+            RngStreams(seed),
             nodes=3 * groups + 3,
             placement=placement,
             groups=groups,
@@ -115,8 +115,8 @@ class World:
             await asyncio.sleep(0.1)
 
     @property
-    def recoverer(self) -> Recoverer:
-        return Recoverer(self.transport, self._addresses, self._rng, self.said.append)
+    def recoverer(self) -> RecoveryProcedure:
+        return RecoveryProcedure(self.transport, self._addresses, self._rng, self.said.append)
 
     @property
     def abandoner(self) -> AbandonProcedure:

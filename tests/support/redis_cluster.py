@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, TypeVar
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.redis.accounts import Account
@@ -149,9 +149,11 @@ class World:
             await asyncio.sleep(1)
 
 
-def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1) -> T:
+def run_with_gateways(
+    scenario: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1
+) -> T:
     async def main() -> T:
-        cluster = SimCluster(Chance(f"redis/{seed}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"redis/{seed}"), nodes=3, groups=2)
         kv, controller = await cluster.bootstrap()
         # Groups accept newer commands once all nodes report support, so wait before any is killed.
         await kv.txn([], [Put(b"%d" % at, b"", ttl=0.001) for at in range(16)])
@@ -161,7 +163,7 @@ def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: i
         for _ in range(gateways):
             await world.add_gateway()
         try:
-            return await story(world)
+            return await scenario(world)
         finally:
             for number in range(len(world.gateways)):
                 await world.end_gateway(number)
@@ -171,11 +173,12 @@ def played(story: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: i
     return run(main(), seed=seed)
 
 
-def story(tell: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
+def gateway_test(scenario: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
     """Turn a scenario into a test with two gateways."""
 
     def test() -> None:
-        played(tell)
+        run_with_gateways(scenario)
 
-    test.__name__, test.__doc__, test.__module__ = tell.__name__, tell.__doc__, tell.__module__
+    test.__name__, test.__doc__ = scenario.__name__, scenario.__doc__
+    test.__module__ = scenario.__module__
     return test

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import pytest
 
 from labrpc.errors import Unreachable
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -65,7 +65,9 @@ class World:
     async def start(self) -> None:
         placement = {GroupId(gid): ["n2", "n3", "n4"] for gid in range(4)}
         placement[GroupId(0)] = ["n1", "n2", "n3"]
-        self.cluster = SimCluster(Chance("cuts"), nodes=4, groups=3, nshards=3, placement=placement)
+        self.cluster = SimCluster(
+            RngStreams("cuts"), nodes=4, groups=3, nshards=3, placement=placement
+        )
         for client in await self.cluster.bootstrap():
             await client.close()
         self.users = AuthorizedCluster(self.cluster, Authenticator(UserIndex(1, TABLE), silent))

@@ -26,7 +26,7 @@ from shardkv.cli.main import _invoke
 from shardkv.client import blocking, listing, range_delete, watches
 from shardkv.client.import_export import export_rows
 from shardkv.client.recipes import files
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.hinted_handoff.writes import sibling_key
 from shardkv.http import files as http_files
 from shardkv.http import key_watches
@@ -228,7 +228,7 @@ async def _(trial):
         file.ahead_max = 0
         try:
             return [(await file.read()).decode()]
-        except NotAllowed:
+        except PermissionDenied:
             trial.set_users(TABLE, now=0)
             return [(await file.read()).decode()]
 
@@ -301,7 +301,7 @@ def _(trial):
         first = file.read(10)
         try:
             return [(first + file.read()).decode()]
-        except NotAllowed:
+        except PermissionDenied:
             trial.world.loop.call_soon(trial.set_users, TABLE, 0)
             return [(first + file.read()).decode()]
 

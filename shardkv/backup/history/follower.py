@@ -14,7 +14,7 @@ from typing import Final
 from labrpc.errors import RpcError
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
-from shardctrler.errors import NotAllowed, ShardCtrlerError
+from shardctrler.errors import PermissionDenied, ShardCtrlerError
 from shardkv.backup.cluster import Survey, TryAgain
 from shardkv.backup.completion import report_completion
 from shardkv.backup.create import BackupFailed
@@ -26,7 +26,7 @@ from shardkv.backup.history.targets import Target
 from shardkv.backup.history.times import format_compact, format_time
 from shardkv.backup.points import Leader, PointMaker, find_leaders
 from shardkv.backup.rows import BackupDamaged
-from shardkv.protocol.admin import BadAdmin, Nothing
+from shardkv.protocol.admin import BadAdmin, Empty
 from shardkv.protocol.backup import DONE, POINT_DONE, RETAIN, RetainLogs
 from shardkv.settings.backup_settings import BackupSettings
 
@@ -162,7 +162,7 @@ class Follower:
         began, outage = self._loop.time(), ""
         try:
             self._survey = await self._env.cluster.survey()
-        except NotAllowed:
+        except PermissionDenied:
             raise
         except ShardCtrlerError as error:
             outage = f"the controller is unavailable: {error}"
@@ -316,7 +316,7 @@ class Follower:
     async def _tell_nodes(self, request: RetainLogs) -> None:
         async def tell(address: str) -> None:
             with suppress(RpcError, BadAdmin):  # One replica that retains the log is enough.
-                await self._env.cluster.call(address, RETAIN, Nothing, request)
+                await self._env.cluster.call(address, RETAIN, Empty, request)
 
         await asyncio.gather(*map(tell, self._responding_nodes()))
 

@@ -24,7 +24,7 @@ from shardkv.backup.history.segments import Header, Segment, SeriesPosition, Sna
 from shardkv.backup.history.series_writer import decode_page
 from shardkv.backup.history.targets import Target
 from shardkv.backup.history.times import format_time
-from shardkv.backup.manifest import BackupNewer
+from shardkv.backup.manifest import UnknownBackupFormat
 from shardkv.backup.rows import BackupDamaged
 from shardkv.backup.settling import ALL_ROWS, settle
 from shardkv.statemachine.digests import Digest, digests
@@ -146,7 +146,9 @@ class Replay:
                 if gid in self.groups:  # Otherwise its snapshot was never completed.
                     await self._apply_page(self.groups[gid], decode_page(page), path)
         except StopReplica as error:
-            raise BackupNewer(f"{path}: {error}; use the version that the cluster ran") from error
+            raise UnknownBackupFormat(
+                f"{path}: {error}; use the version that the cluster ran"
+            ) from error
 
     async def _load(self, start: SeriesPosition, snapshot: Snapshot, nshards: int) -> None:
         group, path = _Group(self._disk, start, nshards), f"{self._series.name}/{snapshot.file}"
@@ -229,7 +231,7 @@ async def extract(
     return cut, header
 
 
-class Verified(NamedTuple):
+class SeriesVerification(NamedTuple):
     """The result of verifying one series."""
 
     name: str
@@ -243,7 +245,7 @@ async def verify(
     target: Target,
     history: Sequence[Series],
     scratch: Callable[[], AbstractAsyncContextManager[Disk]],
-) -> AsyncIterator[Verified]:
+) -> AsyncIterator[SeriesVerification]:
     """Replay every series, newest first, and compare it with the snapshots of its successors."""
     known: dict[SeriesPosition, tuple[str, list[Digest]]] = {}
     for series in reversed(history):
@@ -258,4 +260,4 @@ async def verify(
                             replay.settled(segment.header)
             except BackupDamaged as error:
                 damage = str(error)
-        yield Verified(series.name, points, replay.commands, replay.comparisons, damage)
+        yield SeriesVerification(series.name, points, replay.commands, replay.comparisons, damage)

@@ -29,7 +29,7 @@ import msgpack
 from shardkv.backup import files
 from shardkv.backup.history.targets import Target
 from shardkv.backup.history.times import format_compact, parse_compact
-from shardkv.backup.manifest import BackupNewer
+from shardkv.backup.manifest import UnknownBackupFormat
 from shardkv.backup.rows import BackupDamaged
 
 FORMAT: Final = 1
@@ -78,7 +78,7 @@ class SeriesPosition(NamedTuple):
     term: int
 
 
-class Start(NamedTuple):
+class SnapshotStart(NamedTuple):
     """A snapshot from which a group's later pages continue. It may never be completed."""
 
     position: SeriesPosition
@@ -125,7 +125,7 @@ class Header(NamedTuple):
     cluster: str
     nshards: int
     every: float  # the intended number of seconds between points
-    starts: tuple[Start, ...]
+    starts: tuple[SnapshotStart, ...]
     snapshots: tuple[Snapshot, ...]
     deletes: tuple[RangeDelete, ...]
     positions: tuple[SeriesPosition, ...]  # of the groups whose snapshots are complete
@@ -170,7 +170,7 @@ def _read_header(file: IO[bytes], path: str) -> tuple[Header, str]:
     if len(words) != 3 or words[0] != _MAGIC or not words[1].isdigit():
         raise BackupDamaged(f"{path}: truncated, damaged, or not a segment")
     if int(words[1]) != FORMAT:
-        raise BackupNewer(
+        raise UnknownBackupFormat(
             f"{path}: has format {int(words[1])}, but this version reads format {FORMAT}; use the "
             "version that wrote it"
         )
@@ -195,7 +195,9 @@ def _parse_header(fields: dict[str, Any]) -> Header:
         members = tuple(Member(gid, term, tuple(voters)) for gid, term, voters in groups)
         settings = settings and {key: tuple(items) for key, items in settings.items()}
         point = PointInfo(members, nodes, settings)
-    starts = tuple(Start(SeriesPosition(*position), file) for position, file in fields["starts"])
+    starts = tuple(
+        SnapshotStart(SeriesPosition(*position), file) for position, file in fields["starts"]
+    )
     snapshots = tuple(Snapshot(*one) for one in fields["snapshots"])
     if not all(SNAPSHOT_NAME.fullmatch(name) for name in [one.file for one in snapshots]):
         raise ValueError("a snapshot has an invalid name")

@@ -40,7 +40,7 @@ from shardkv.backup.history.segments import (
     SegmentName,
     SeriesPosition,
     Snapshot,
-    Start,
+    SnapshotStart,
 )
 from shardkv.backup.history.targets import Target, put
 from shardkv.backup.points import LastEntries, Leader
@@ -128,7 +128,7 @@ class SeriesWriter:
         # The contents of the next segment:
         self._pages: list[Page] = []
         self._page_bytes = 0
-        self._starts: list[Start] = []
+        self._starts: list[SnapshotStart] = []
         self._snapshots: list[Snapshot] = []
         self._deletes: dict[tuple[bytes, bytes | None], bytes] = {}
 
@@ -167,7 +167,9 @@ class SeriesWriter:
                 sources.append(source := await cluster.open_snapshot(survey, gid, uuid))
                 name = f"group-{gid}-{source.last.index}-{self._env.rng.randbytes(4).hex()}.rows"
                 log = self._logs[gid] = _Log(uuid, source.last, source.last.index, False)
-                self._starts.append(Start(SeriesPosition(gid, uuid.hex(), *source.last), name))
+                self._starts.append(
+                    SnapshotStart(SeriesPosition(gid, uuid.hex(), *source.last), name)
+                )
                 self._pages = [page for page in self._pages if page[0] != gid]
                 snapshot = await self._copy_snapshot(source, name, log)
             self._snapshots.append(snapshot)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
-from shardctrler.errors import NotAllowed as ControllerRefused
+from shardctrler.errors import PermissionDenied as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import parse_denial
@@ -195,7 +195,7 @@ class ClusterView:
 
         Raises:
             Closed: The client is closed.
-            NotAllowed: This client may not read the configuration.
+            PermissionDenied: This client may not read the configuration.
             IncompatibleCluster: Another cluster has replaced this client's.
         """
         if self._closed:

@@ -15,7 +15,7 @@ from shardkv.client.engine.operations import Operations
 from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import NO_STAMP, Base, HintedWrite, Op, Stamp
+from shardkv.protocol.commands import NO_STAMP, BaseVersion, HintedWrite, Op, WriteStamp
 from shardkv.protocol.hinted_handoff import Conflict
 from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
@@ -28,16 +28,16 @@ class Superseded(ShardKVError):
     """The same client has written the key since, so this write is obsolete."""
 
 
-class Withdrawn(ShardKVError):
+class DeliveryCanceled(ShardKVError):
     """The owner has stopped the delivery."""
 
 
-class Forgotten(ShardKVError):
+class OutcomeExpired(ShardKVError):
     """The group cannot report the outcome. The write may have been applied, but will not be now."""
 
 
 class Delivery(Pending):
-    """One hinted write. Its future resolves to the `Base` in which it left the key.
+    """One hinted write. Its future resolves to the `BaseVersion` in which it left the key.
 
     Attributes:
         base: The state that the write may replace, or None for any state.
@@ -52,8 +52,8 @@ class Delivery(Pending):
         future: "asyncio.Future[Any]",
         key: bytes,
         value: bytes | None,
-        base: Base | None,
-        stamp: Stamp = NO_STAMP,
+        base: BaseVersion | None,
+        stamp: WriteStamp = NO_STAMP,
         is_plain: bool = False,
     ) -> None:
         op = Op.DELETE if value is None else Op.PUT
@@ -71,11 +71,13 @@ class Delivery(Pending):
         number = (self.shard, session.number, self.seq, session.floor)
         return encode(HintedWrite(*number, key, value, self.base, self.stamp))
 
-    def parse_result(self, answer: Answer) -> Base:
+    def parse_result(self, answer: Answer) -> BaseVersion:
         state = _parse_base(answer)
         if state.position or self.base is None:
             return state
-        return Base(Version(0), self.base.position)  # A plain delete removed the base's version.
+        return BaseVersion(
+            Version(0), self.base.position
+        )  # A plain delete removed the base's version.
 
     @property
     def dedup_id(self) -> tuple[SessionId, int]:
@@ -132,8 +134,8 @@ class Deliveries(Operations):
         self._route(delivery)
 
     def withdraw(self, delivery: Delivery) -> None:
-        """Stop retrying a delivery, and fail its future with `Withdrawn`."""
-        self._fail(delivery, Withdrawn())
+        """Stop retrying a delivery, and fail its future with `DeliveryCanceled`."""
+        self._fail(delivery, DeliveryCanceled())
 
     def acknowledge(self, delivery: Delivery) -> None:
         """Let the group discard a delivery's result, once the owner has persisted its outcome.
@@ -199,8 +201,8 @@ class Deliveries(Operations):
             self._fail(pending, Superseded())
         elif result.code in (Code.SEQUENCE_REUSED, Code.SEQUENCE_STALE):
             # An ID is reused if the write was sent in both forms and the other one was answered.
-            self._fail(pending, Forgotten())
-        elif result.code is Code.TOO_EARLY and not pending.is_plain:
+            self._fail(pending, OutcomeExpired())
+        elif result.code is Code.FEATURE_LEVEL_TOO_LOW and not pending.is_plain:
             self._send_plain(pending)
         else:
             super()._on_rejected(gid, pending, result)
@@ -219,12 +221,12 @@ class Deliveries(Operations):
     def _on_session_expired(self, write: Pending) -> None:
         if isinstance(write, Delivery) and write.maybe_sent and write.session is not None:
             self._sessions[write.shard].remove_session(write.session)
-            self._fail(write, Forgotten())
+            self._fail(write, OutcomeExpired())
             return
         super()._on_session_expired(write)
 
 
-def _parse_base(answer: Answer) -> Base:
+def _parse_base(answer: Answer) -> BaseVersion:
     """Return the key's state from a response. That of a plain write may lack the horizon."""
     facts = answer.facts
-    return Base(Version(facts[0]), facts[1] if len(facts) > 1 else 0)
+    return BaseVersion(Version(facts[0]), facts[1] if len(facts) > 1 else 0)

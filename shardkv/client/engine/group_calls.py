@@ -36,7 +36,7 @@ def _ignore_leader(gid: GroupId, leader: Address) -> None:
 
 
 def raise_if_final(error: Exception) -> None:
-    """Raise `NotAllowed` or `InvalidArgument` if every other node would reject the call too."""
+    """Raise `PermissionDenied` or `InvalidArgument` if every node would reject the call."""
     if isinstance(error, Refused):
         if denied := from_rpc_refusal(error):
             raise denied from None

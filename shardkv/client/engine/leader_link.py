@@ -383,7 +383,7 @@ class LeaderLink(Link[Pending]):
             if not isinstance(result, FailureReason):
                 self._on_result(self.gid, pending, result)
                 continue
-            if result is FailureReason.NO_ROOM:
+            if result is FailureReason.DISK_FULL:
                 pending.disk_full_since = pending.disk_full_since or self._loop.time()
                 if self._loop.time() - pending.disk_full_since > DISK_FULL_WAIT_SECONDS:
                     self._on_result(self.gid, pending, result)

@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.client.engine.operation import Pending
-from shardkv.errors import NotAllowed, ShardKVError
+from shardkv.errors import PermissionDenied, ShardKVError
 from shardkv.protocol.kv import Result
 from shardkv.util.backoff import Backoff
 
@@ -56,7 +56,7 @@ class LinkCallbacks(NamedTuple):
     """Called with the reason when a server rejected the operation's frame as invalid."""
     try_reroute: Callable[[GroupId, Pending], bool]
     """Reroutes the operation if it now belongs to another group, and returns whether it did."""
-    on_denied: Callable[[Pending, NotAllowed], None]
+    on_denied: Callable[[Pending, PermissionDenied], None]
     """Called when the client lacks permission for the operation, which no replica would grant."""
     on_round_failed: Callable[[GroupId, bool], None]
     """Called after every member has failed, because the membership may have changed.

@@ -56,16 +56,16 @@ from shardkv.errors import (
     DiskFull,
     Forked,
     InvalidArgument,
-    NotAllowed,
     NotOneShard,
     OutcomeUnknown,
+    PermissionDenied,
     SequenceReused,
     ShardKVError,
     Unavailable,
     error_of,
     unavailable,
 )
-from shardkv.protocol.kv import KV, Denied, FailureReason, Result, RowWithTtl, TtlResult
+from shardkv.protocol.kv import KV, Denied, FailureReason, Result, TtlResult, TtlRow
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
@@ -527,12 +527,12 @@ class Operations:
     def _on_result(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(result, Answer) and result.code is _OK:
             if pending.key is None:
-                self._on_session_opened(pending, SessionId(result.facts[0]))
+                self._on_session_opened(pending, result.session)
                 return
             self._finish(pending, pending.parse_result(result))
         elif isinstance(result, Row):
             self._finish(pending, result)
-        elif isinstance(result, (RowWithTtl, TtlResult)):
+        elif isinstance(result, (TtlRow, TtlResult)):
             self._finish(pending, result)
             return
         else:
@@ -546,7 +546,7 @@ class Operations:
         if result == LOCKED:
             self._on_key_locked(pending)
             return
-        if result is FailureReason.NO_ROOM:
+        if result is FailureReason.DISK_FULL:
             self._on_disk_full(gid, pending)
             return
         if isinstance(result, Denied):
@@ -574,7 +574,7 @@ class Operations:
                         "the write's sequence number was acknowledged before its result arrived"
                     ),
                 )
-            case Code.NAMES_FULL if pending.maybe_applied:
+            case Code.TOO_MANY_IDEMPOTENCY_KEYS if pending.maybe_applied:
                 self._fail(
                     pending, OutcomeUnknown("the shard has reached its limit of idempotency keys")
                 )
@@ -664,7 +664,7 @@ class Operations:
         else:
             self._fail(pending, InvalidArgument(message))
 
-    def _on_denied(self, pending: Pending, error: NotAllowed) -> None:
+    def _on_denied(self, pending: Pending, error: PermissionDenied) -> None:
         """Handle an authentication or permission error."""
         # Opening a session failed, so the writes that wait for it fail too.
         if pending.key is None:

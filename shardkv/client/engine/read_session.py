@@ -14,7 +14,7 @@ import msgpack
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SLOTS
-from shardkv.protocol.causal_tokens import NO_MARK, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
 """Large enough for a causal token for every shard that a cluster can have."""
@@ -55,16 +55,18 @@ class ReadSession:
         marks = {} if token is None else _decode(token, cluster)
         # A shard's mark is the last element of a sorted list. Threads insert into it atomically, so
         # the mark never decreases, and no lock is needed on which a signal handler could deadlock.
-        self._marks: dict[ShardId, list[Mark]] = {shard: [mark] for shard, mark in marks.items()}
+        self._marks: dict[ShardId, list[ShardPosition]] = {
+            shard: [mark] for shard, mark in marks.items()
+        }
 
-    def mark(self, shard: ShardId) -> Mark:
+    def mark(self, shard: ShardId) -> ShardPosition:
         """Return the latest state of this shard that the session has seen."""
         marks = self._marks.get(shard)
         return NO_MARK if marks is None else marks[-1]
 
     def note(self, shard: ShardId, epoch: int, index: int) -> None:
         """Record that the session read or wrote this state of a shard. Marks never decrease."""
-        mark = Mark(epoch, index)
+        mark = ShardPosition(epoch, index)
         if mark > self.mark(shard):
             marks = self._marks.setdefault(shard, [mark])
             insort(marks, mark)
@@ -81,17 +83,17 @@ class ReadSession:
         return self.token
 
 
-def _decode(token: str, cluster: bytes) -> dict[ShardId, Mark]:
+def _decode(token: str, cluster: bytes) -> dict[ShardId, ShardPosition]:
     fields = unseal_token(token, "session token")
     if len(fields) != 3 or fields[0] != _FORMAT or type(fields[2]) is not list:
         raise InvalidArgument("this session token has an unsupported format version")
     if fields[1] != cluster:
         raise InvalidArgument("this session token belongs to another cluster")
-    marks: dict[ShardId, Mark] = {}
+    marks: dict[ShardId, ShardPosition] = {}
     for row in fields[2]:
         if not _is_mark(row):
             raise InvalidArgument("this session token has an unsupported format version")
-        marks[ShardId(row[0])] = Mark(row[1], row[2])
+        marks[ShardId(row[0])] = ShardPosition(row[1], row[2])
     return marks
 
 

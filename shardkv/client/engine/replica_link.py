@@ -21,7 +21,7 @@ from shardkv.client.engine.attempt_timeout import AttemptTimeout, next_timeout
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.consistency import Reading
+from shardkv.consistency import ReadConsistency
 from shardkv.errors import TooStale
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
 from shardkv.protocol.causal_tokens import NO_MARK
@@ -32,8 +32,8 @@ from shardkv.protocol.reads import (
     KeyRead,
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read_reply,
     encode_read,
@@ -64,7 +64,7 @@ class ReadPending(Pending):
         self,
         future: "asyncio.Future[Any]",
         key: bytes,
-        reading: Reading,
+        reading: ReadConsistency,
         session: ReadSession | None,
     ) -> None:
         super().__init__(future, key)
@@ -238,7 +238,7 @@ class ReplicaLink(Link[ReadPending]):
                 if pending.read_session is not None:
                     pending.read_session.note(pending.shard, result.epoch, reply.applied)
                 self._on_result(self.gid, pending, result.row)
-            elif isinstance(result, Refusal):
+            elif isinstance(result, ReadRejection):
                 if result.failure is ReadFailureReason.REPLY_FULL:
                     retry.append(pending)
                     continue
@@ -269,7 +269,7 @@ class ReplicaLink(Link[ReadPending]):
         """
         return (
             answer.code is Code.WRONG_GROUP
-            and answer.facts[0] < self.config_number
+            and answer.config_number < self.config_number
             and pending.reading.is_stale
             and pending.attempts < len(self._members)
         )

@@ -12,6 +12,7 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.transaction import TransactionPending
 from shardkv.client.txn.ttl_client import RenewalPending
 from shardkv.protocol.commands import BatchWrite, Op
+from shardkv.util.error_codes import error_code
 
 NAME: Final = "shardkv"
 PARENT: Final = "traceparent"
@@ -46,7 +47,7 @@ class SpanTracer:
                 contexts[pending] = traceparent(span) if is_sampled else ""
                 yield
             except BaseException as error:
-                span.set_status(StatusCode.ERROR, type(error).__name__)
+                span.set_status(StatusCode.ERROR, error_code(type(error)))
                 raise
             finally:
                 contexts.pop(pending, None)

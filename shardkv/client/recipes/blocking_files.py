@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
 from shardkv.client.recipes import files
-from shardkv.client.recipes.files import FileReader, FileWriter
 from shardkv.errors import ShardKVError
 from shardkv.protocol.files import CHUNK_BYTES
 
@@ -50,7 +49,7 @@ class Files:
     @overload
     def open(
         self, key: bytes | str, mode: Literal["rb", "r"] = "rb", *, timeout: float | None = None
-    ) -> "Reader": ...
+    ) -> "FileReader": ...
     @overload
     def open(
         self,
@@ -59,7 +58,7 @@ class Files:
         *,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> "Writer": ...
+    ) -> "FileWriter": ...
     def open(
         self,
         key: bytes | str,
@@ -97,16 +96,16 @@ class Files:
         """
         opening: Any = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
         file = self._on_loop(lambda: opening)
-        if isinstance(file, FileWriter):
-            return Writer(file, self._on_loop)
-        return Reader(file, self._on_loop)
+        if isinstance(file, files.FileWriter):
+            return FileWriter(file, self._on_loop)
+        return FileReader(file, self._on_loop)
 
     stat = blocking(files.Files.stat)
     delete = blocking(files.Files.delete)
     list = blocking_iterator(files.Files.list)
 
 
-class Reader(io.BufferedReader):
+class FileReader(io.BufferedReader):
     """A seekable binary file opened for reading, returned by `Files.open`.
 
     It is an `io.BufferedReader`, with the usual `read`, `seek`, `tell` and `close` methods. It
@@ -119,7 +118,7 @@ class Reader(io.BufferedReader):
         size: The file's size in bytes.
     """
 
-    def __init__(self, file: FileReader, on_loop: LoopCaller) -> None:
+    def __init__(self, file: files.FileReader, on_loop: LoopCaller) -> None:
         super().__init__(_Source(file, on_loop), BUFFER_BYTES)
         self.info = file.info
         self.size = file.size
@@ -135,9 +134,9 @@ class Reader(io.BufferedReader):
 
 
 class _Source(io.RawIOBase):
-    """The raw stream that fills a `Reader`'s buffer."""
+    """The raw stream that fills a `FileReader`'s buffer."""
 
-    def __init__(self, file: FileReader, on_loop: LoopCaller) -> None:
+    def __init__(self, file: files.FileReader, on_loop: LoopCaller) -> None:
         super().__init__()
         self._file = file
         self._on_loop = on_loop
@@ -170,14 +169,14 @@ class _Source(io.RawIOBase):
             self._file.drop()
 
 
-class Writer(io.BufferedIOBase):
+class FileWriter(io.BufferedIOBase):
     """A binary file opened for writing, returned by `Files.open`.
 
     The content becomes visible atomically when the file is closed. Until then, readers see the
     previous content of the key.
     """
 
-    def __init__(self, file: FileWriter, on_loop: LoopCaller) -> None:
+    def __init__(self, file: files.FileWriter, on_loop: LoopCaller) -> None:
         super().__init__()
         self._file = file
         self._on_loop = on_loop

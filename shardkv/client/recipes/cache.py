@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking
 from shardkv.client.engine.arguments import check_seconds, encode_key, to_bytes
 from shardkv.client.watches import CHANGES_PER_FETCH, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
@@ -272,71 +271,3 @@ class Cache:
             for name in list(self._entries):
                 self._evict(name)
         await watch.aclose()
-
-
-class BlockingCache:
-    """A client-side read cache for the keys under a prefix, returned by `Store.cache`.
-
-    It can be shared between threads, and a forked process starts its own copy. It is closed at the
-    end of a `with` block, by `close`, or when its store is closed.
-    """
-
-    def __init__(
-        self, store: "BlockingWrapper[RecipeStore]", prefix: bytes | str, mib: float, max_age: float
-    ) -> None:
-        self._store = store
-        self._arguments = prefix, mib, max_age
-        # A parent process's cache is never closed here, because its event loop is gone.
-        self._caches: dict[RecipeStore, Cache] = {}
-        self._on_loop(self._wrapped.__aenter__)
-
-    def get(
-        self,
-        key: bytes | str,
-        default: Default = None,  # type: ignore[assignment]  # defaults to None
-        *,
-        timeout: float | None = None,
-    ) -> bytes | Default:
-        cache = self._wrapped
-        name = cache.name_of(key)
-        value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
-        return default if value is None else value
-
-    get.__doc__ = Cache.get.__doc__
-    put = blocking(Cache.put)
-    delete = blocking(Cache.delete)
-
-    @property
-    def hits(self) -> int:
-        """The number of reads that were served from memory."""
-        return self._wrapped.hits
-
-    @property
-    def misses(self) -> int:
-        """The number of reads that were not served from memory."""
-        return self._wrapped.misses
-
-    def close(self) -> None:
-        """Stop the watch and drop all cached values. Further calls have no effect."""
-        with suppress(Closed):  # Closing the store has already closed the cache.
-            self._on_loop(self._wrapped.aclose)
-
-    def __enter__(self) -> "BlockingCache":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    @property
-    def _on_loop(self) -> LoopCaller:
-        return self._store._on_loop
-
-    @property
-    def _wrapped(self) -> Cache:
-        clerk = self._store._wrapped
-        return self._caches.get(clerk) or self._on_loop(self._create_cache, clerk)
-
-    async def _create_cache(self, clerk: "RecipeStore") -> Cache:
-        if clerk not in self._caches:  # Two threads may have requested it.
-            self._caches[clerk] = Cache(clerk, *self._arguments)
-        return self._caches[clerk]

@@ -13,7 +13,7 @@ from shardkv.client.recipes.files import Files, PutHead
 from shardkv.client.txn.optimistic import Transaction, transact
 from shardkv.client.txn.transaction import to_operations
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
-from shardkv.transactions import Add, Checked, Done, Version, Written
+from shardkv.transactions import Add, TxnCheck, TxnResult, TxnWrite, Version
 from shardkv.types import Append, BatchOperation, Delete, Keep, Put
 from shardkv.types import Version as Token
 
@@ -65,11 +65,11 @@ class Fenced:
 
     async def txn(
         self,
-        checks: Iterable[Checked],
-        writes: Iterable[Written] = (),
+        checks: Iterable[TxnCheck],
+        writes: Iterable[TxnWrite] = (),
         *,
         timeout: float | None = None,
-    ) -> Done:
+    ) -> TxnResult:
         """Run `Store.txn` on any keys, provided that the lock is still held when it commits.
 
         Raises:
@@ -162,11 +162,11 @@ class Fenced:
         """A view of the client whose transaction and file writes are fenced by this lock."""
         return cast("RecipeStore", _FencedClerk(self._clerk, self))
 
-    async def _write_version(self, write: Written, timeout: float | None) -> Token:
+    async def _write_version(self, write: TxnWrite, timeout: float | None) -> Token:
         (version,) = (await self._write_one(write, timeout)).versions
         return Token(version)
 
-    async def _write_one(self, write: Written, timeout: float | None) -> Done:
+    async def _write_one(self, write: TxnWrite, timeout: float | None) -> TxnResult:
         try:
             return await self.txn((), (write,), timeout=timeout)
         except ShardKVError as error:

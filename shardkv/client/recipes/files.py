@@ -58,10 +58,10 @@ from shardkv.client.engine.arguments import check_version, encode_key, to_bytes
 from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import (
     CheckFailed,
+    IdempotencyKeyReused,
     InvalidArgument,
-    NotAllowed,
     OutcomeUnknown,
-    RequestNameReused,
+    PermissionDenied,
     ShardKVError,
     TooStale,
     Unavailable,
@@ -69,7 +69,7 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import (
     FileDamaged,
-    FileIsThere,
+    FileExists,
     FileNotWritten,
     FileReplaced,
     NoSuchFile,
@@ -171,7 +171,7 @@ class Files:
     @overload
     def open(
         self, key: bytes | str, mode: Literal["rb", "r"] = "rb", *, timeout: float | None = None
-    ) -> "Opening[FileReader]": ...
+    ) -> "FileOpening[FileReader]": ...
     @overload
     def open(
         self,
@@ -180,7 +180,7 @@ class Files:
         *,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> "Opening[FileWriter]": ...
+    ) -> "FileOpening[FileWriter]": ...
     def open(
         self,
         key: bytes | str,
@@ -188,7 +188,7 @@ class Files:
         *,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> "Opening[Any]":
+    ) -> "FileOpening[Any]":
         """Open a file for reading or writing.
 
         Use the result in `async with`, or await it and close the file yourself. A written file
@@ -217,10 +217,10 @@ class Files:
         name, seconds = encode_key(key), STEP_SECONDS if timeout is None else timeout
         match mode.replace("b", "", 1) if isinstance(mode, str) else mode:
             case "r" if if_version is None:
-                return Opening(lambda: self._open_reader(name, seconds))
+                return FileOpening(lambda: self._open_reader(name, seconds))
             case "w" | "x" as how:
                 expected = RowVersion(0) if how == "x" else check_version(if_version)
-                return Opening(lambda: self._open_writer(name, expected, seconds))
+                return FileOpening(lambda: self._open_writer(name, expected, seconds))
         raise InvalidArgument(
             f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}; files are binary and are "
             "written as a whole"
@@ -234,7 +234,7 @@ class Files:
         self, key: bytes, expected: RowVersion | None, seconds: float
     ) -> "FileWriter":
         if expected == 0 and (await self._store._internals.read_row(key, seconds)).version:
-            raise FileIsThere(key)  # Fail now rather than after the whole upload.
+            raise FileExists(key)  # Fail now rather than after the whole upload.
         return FileWriter(self, key, expected, seconds)
 
     async def stat(self, key: bytes | str, *, timeout: float | None = None) -> FileInfo:
@@ -329,7 +329,7 @@ def _file_info(key: bytes, head: Head, version: int) -> FileInfo:
 File = TypeVar("File", bound="FileReader | FileWriter")
 
 
-class Opening(Generic[File]):
+class FileOpening(Generic[File]):
     """The return value of `Files.open`: a file that is not open yet.
 
     Use it in `async with`, or await it and close the file yourself.
@@ -612,7 +612,7 @@ class FileWriter:
         self._ttl *= 2
         try:
             await self._set_chunk_ttls(int(self._ttl * 1000))
-        except NotAllowed:
+        except PermissionDenied:
             self._ttl /= 2
             return False
         return True
@@ -690,7 +690,7 @@ class FileWriter:
         """Publish the file by writing its head, if all conditions hold.
 
         Raises:
-            RequestNameReused: The idempotency record already exists.
+            IdempotencyKeyReused: The idempotency record already exists.
             VersionMismatch: The key does not have the expected version.
             CheckFailed: One of `checks` failed.
         """
@@ -709,7 +709,7 @@ class FileWriter:
         except CheckFailed as error:
             failed = all_checks[error.check].key
             if failed == self._idempotency_key:
-                raise RequestNameReused from None
+                raise IdempotencyKeyReused from None
             if failed == self.key:
                 raise VersionMismatch(RowVersion(error.version or 0)) from None
             raise
@@ -746,7 +746,7 @@ class FileWriter:
         if self.otherwise is not None:
             return await self.otherwise()
         if self._if_version == 0:
-            raise FileIsThere(self.key) from None
+            raise FileExists(self.key) from None
         raise VersionMismatch(version) from None
 
     async def _put_inline(self, head: Head) -> int:

@@ -24,7 +24,7 @@ from math import inf
 from typing import Final
 
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 
 NAME_BYTES_MAX: Final = 1_024
 VALUE_BYTES_MAX: Final = 4_096
@@ -48,7 +48,7 @@ def claim_prefix(name: bytes) -> bytes:
     return (name if has_tag else b"{" + name + b"}") + b"/lock/"
 
 
-def sort_claims(claims: Iterable[Listed]) -> list[Listed]:
+def sort_claims(claims: Iterable[ListEntry]) -> list[ListEntry]:
     """Return the claims in queue order. The first one holds the lock."""
     return sorted(claims, key=lambda claim: claim.version)
 

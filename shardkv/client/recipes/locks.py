@@ -9,31 +9,23 @@ falls back to watching the claim just before its own, so a release wakes no othe
 claim is gone, the client lists the queue again, because its predecessor may have given up while
 earlier claims remain.
 
-**Fencing: a former holder cannot write.** Every write through `Held` is a transaction whose commit
-entry checks that the claim still exists at its version. The next holder acquires the lock only
-after that claim is gone, and therefore after all writes made under it. The claim's shard is the
-home shard (coordinator) of the transaction, so the claim is never locked while waiting for another
-group that may be unavailable.
+**Fencing: a former holder cannot write.** Every write through `HeldLock` is a transaction whose
+commit entry checks that the claim still exists at its version. The next holder acquires the lock
+only after that claim is gone, and therefore after all writes made under it. The claim's shard is
+the home shard (coordinator) of the transaction, so the claim is never locked while waiting for
+another group that may be unavailable.
 """
 
 import asyncio
 import logging
 import sys
-import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raft.host.background import Work, start_background_task
-from shardkv.client.blocking import (
-    LoopCaller,
-    Transaction,
-    blocking,
-    blocking_with_iterables,
-    transact,
-)
 from shardkv.client.engine.arguments import check_seconds, to_bytes
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.recipes.leases import RELEASE_SECONDS, lease_seconds
@@ -47,7 +39,6 @@ from shardkv.client.recipes.self_deadlock import LockBlock
 from shardkv.coordination import Holder
 from shardkv.errors import (
     Closed,
-    Forked,
     IncompatibleCluster,
     InvalidArgument,
     LockLost,
@@ -58,13 +49,12 @@ from shardkv.errors import (
     Unavailable,
     VersionMismatch,
 )
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.locks import QueueStatus
 from shardkv.types import Version as Token
 from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
-    from shardkv.client.recipes.blocking_files import Files
     from shardkv.client.stores import RecipeStore
 
 log = logging.getLogger("shardkv.locks")
@@ -126,11 +116,11 @@ class Lock:
         self._value = to_bytes(value, "value")
         if len(self._value) > VALUE_BYTES_MAX:
             raise InvalidArgument(f"lock value must be at most {VALUE_BYTES_MAX} bytes")
-        self._held: Held | None = None
+        self._held: HeldLock | None = None
         self._busy = False
         self._block: LockBlock | None = None
 
-    async def __aenter__(self) -> "Held":
+    async def __aenter__(self) -> "HeldLock":
         block = LockBlock(asyncio.current_task(), sys._getframe(1))
         held = await self.acquire_in(block, self.own(block))
         held.interrupts(asyncio.current_task())
@@ -154,7 +144,7 @@ class Lock:
         would_wait = self._wait > 0 and not self._busy
         return block.find_holding_block(self._clerk, self._prefix) if would_wait else None
 
-    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "Held":
+    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "HeldLock":
         """Acquire the lock for a `with` block.
 
         Args:
@@ -172,7 +162,7 @@ class Lock:
         block.record_held(self._clerk, held)
         return held
 
-    async def acquire(self) -> "Held":
+    async def acquire(self) -> "HeldLock":
         """Wait for the lock without an `async with` block. Call `release` on the result later.
 
         Raises:
@@ -207,7 +197,7 @@ class Lock:
             if not existed and not is_failing:
                 raise LockLost
 
-    async def _acquire(self) -> "Held":
+    async def _acquire(self) -> "HeldLock":
         until = self._loop.time() + self._wait
         if self._wait == 0:
             await self._check_free()
@@ -234,7 +224,7 @@ class Lock:
                 continue
             found = await self._wait_in_queue(claim, queue_status, until)
             if found is True:
-                return Held(self._clerk, claim)
+                return HeldLock(self._clerk, claim)
             await claim.give_up()
             if isinstance(found, BaseException):
                 raise found
@@ -336,7 +326,7 @@ class Lock:
                     raise LockTimeout(f"could not determine the lock's holder: {error}") from None
                 await asyncio.sleep(backoff.next())
 
-    async def _wait_until_gone(self, claim: Listed, until: float) -> bool:
+    async def _wait_until_gone(self, claim: ListEntry, until: float) -> bool:
         """Wait until the preceding claim is gone. Return False on timeout."""
         try:
             async with asyncio.timeout_at(None if until == inf else until):
@@ -349,7 +339,7 @@ class Lock:
         except TimeoutError:
             return False
 
-    async def _list_claims(self, *, values: bool) -> list[Listed]:
+    async def _list_claims(self, *, values: bool) -> list[ListEntry]:
         rows = self._clerk.list(self._prefix, values=values, timeout=QUERY_SECONDS)
         return sort_claims([row async for row in rows])
 
@@ -358,7 +348,7 @@ class Lock:
         if claims:
             raise _held_error(claims[0].key, claims[0].value)
 
-    async def _timeout_error(self, first: Listed) -> LockTimeout:
+    async def _timeout_error(self, first: ListEntry) -> LockTimeout:
         row = await self._clerk.get_row(first.key, timeout=QUERY_SECONDS)
         return _held_error(first.key, row.value)
 
@@ -522,7 +512,7 @@ async def _delete_claim(
     return True
 
 
-class Held(Fenced):
+class HeldLock(Fenced):
     """A lock that this process holds.
 
     Its write methods are fenced: the store applies them only if the lock is still held, and they
@@ -595,7 +585,7 @@ class Held(Fenced):
 class _GuardedTask:
     """The task that runs under a lock. Losing the lock cancels it, as `asyncio.timeout` would."""
 
-    def __init__(self, held: Held, task: "asyncio.Task[Any]") -> None:
+    def __init__(self, held: HeldLock, task: "asyncio.Task[Any]") -> None:
         self._task = task
         self._cancelling = task.cancelling()
         self._did_cancel = False
@@ -603,7 +593,7 @@ class _GuardedTask:
             self._cancel_on_loss(held), "lock monitoring failed; a lost lock will not be reported"
         )
 
-    async def _cancel_on_loss(self, held: Held) -> None:
+    async def _cancel_on_loss(self, held: HeldLock) -> None:
         await held.lost.wait()
         self._did_cancel = self._task.cancel()
 
@@ -621,154 +611,3 @@ class _GuardedTask:
         if not self._did_cancel or self._task is not asyncio.current_task():
             return False
         return self._task.uncancel() <= self._cancelling and kind is asyncio.CancelledError
-
-
-T = TypeVar("T")
-
-
-class BlockingHeld:
-    """A lock that this process holds.
-
-    Its write methods are fenced: the store applies them only if the lock is still held, and they
-    raise `LockLost` otherwise.
-
-    Attributes:
-        token: The fencing token, which is higher than that of every previous holder. Pass it to
-            external systems so that they can reject a former holder.
-        lost: A `threading.Event` that is set when the lock is lost. The next write or `check`, and
-            the end of the `with` block, then raise `LockLost`.
-    """
-
-    def __init__(self, held: Held, on_loop: LoopCaller) -> None:
-        self.token = held.token
-        self.lost = threading.Event()
-        self._wrapped = held
-        self._on_loop = on_loop
-
-    @property
-    def sure(self) -> bool:
-        """Whether, by this process's clock, it is certain that no other client holds the lock."""
-        return self._wrapped.sure
-
-    def check(self) -> None:
-        """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
-        self._on_loop(self._check)
-
-    async def _check(self) -> None:
-        self._wrapped.check()
-
-    release = blocking(Held.release)
-    txn = blocking_with_iterables(Held.txn)
-    put = blocking(Held.put)
-    append = blocking(Held.append)
-    delete = blocking(Held.delete)
-    add = blocking(Held.add)
-    batch = blocking_with_iterables(Held.batch)
-
-    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
-        """Run a function as `Store.transact` does, committing only if the lock is still held.
-
-        Raises:
-            LockLost: The lock is no longer held. Nothing was written.
-        """
-        return transact(self._on_loop, self._wrapped.fenced, function, timeout)
-
-    @property
-    def files(self) -> "Files":
-        """A fenced version of `Store.files`.
-
-        A file is published only if the lock is still held when it is closed. Otherwise closing it
-        raises `LockLost`.
-        """
-        from shardkv.client.recipes.blocking_files import Files  # Imported on first use.
-
-        return Files(self)
-
-
-class BlockingLock:
-    """A distributed lock, returned by `Store.lock`.
-
-    Acquire it with `with kv.lock("stock") as held:`, which provides a `HeldLock` and releases it at
-    the end of the block. Entering the block raises `LockTimeout` if the wait times out, and leaving
-    it raises `LockLost` if the lock was lost.
-    """
-
-    def __init__(self, make: Callable[[], Lock], get_caller: Callable[[], LoopCaller]) -> None:
-        """Create the lock without acquiring it.
-
-        Args:
-            make: Creates the asyncio lock.
-            get_caller: Returns the store's `LoopCaller`, which changes after a fork.
-        """
-        self._new_lock, self._get_caller = make, get_caller
-        self._on_loop = self._bound_caller = get_caller()
-        self._lock = make()
-        self._monitor: asyncio.Task[None] | None = None
-
-    def __enter__(self) -> BlockingHeld:
-        found: list[BlockingHeld] = []
-        if (on_loop := self._get_caller()) != self._bound_caller:  # The process has forked since.
-            self._on_loop = self._bound_caller = on_loop
-            self._lock = self._new_lock()
-        block = LockBlock(threading.current_thread(), sys._getframe(1))
-        own = self._lock.own(block)
-
-        async def acquire() -> None:
-            found.append(await self._acquire(block, own))
-
-        async def leave() -> None:
-            if found:
-                await self._release(True)
-
-        try:
-            self._on_loop(acquire)
-        except BaseException:  # Ctrl-C, or an exception from a signal handler, such as a timeout.
-            with suppress(Closed):
-                # The lock may just have been acquired, and would be renewed forever.
-                self._on_loop(leave)
-            raise
-        return found[0]
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        try:
-            self._on_loop(self._release, kind is not None)
-        except Forked:
-            return  # The parent process still holds the lock.
-        except BaseException:
-            with suppress(Closed):
-                # A signal may have arrived before the loop started the call.
-                self._on_loop(self._release, True)
-            raise
-
-    if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(
-                f"cannot use {name!r} before the lock is held; use `with kv.lock(...) as "
-                "held:` and then `held.put(...)`",
-                name=name,
-                obj=self,
-            )
-
-    async def _acquire(self, block: LockBlock, own: LockBlock | None) -> BlockingHeld:
-        held = await self._lock.acquire_in(block, own)
-        found = BlockingHeld(held, self._on_loop)
-
-        async def forward_lost() -> None:
-            await held.lost.wait()
-            found.lost.set()
-
-        self._monitor = start_background_task(
-            forward_lost(), "lock monitoring failed; a lost lock will not be reported"
-        )
-        return found
-
-    async def _release(self, is_failing: bool) -> None:
-        if self._monitor is not None:
-            self._monitor.cancel()
-        await self._lock.end(is_failing=is_failing)

@@ -36,16 +36,16 @@ from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, translate_rejection
 from shardkv.errors import (
-    NotAllowed,
     NotOneShard,
     OutcomeUnknown,
+    PermissionDenied,
     ShardKVError,
     Unavailable,
     error_of,
 )
 from shardkv.limits import KIB
-from shardkv.protocol.commands import Check, CheckKind, Part, TransactionId
-from shardkv.transactions import Done
+from shardkv.protocol.commands import Check, CheckKind, Participant, TransactionId
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code
 from shardkv.util.backoff import exponential_delay
 
@@ -67,8 +67,8 @@ PAUSE_SECONDS_MAX: Final = 0.2
 _DECIDED: Final = frozenset(
     {
         Code.OK,
-        Code.TAKEN,
-        Code.SETTLED,
+        Code.LOCK_CONFLICT,
+        Code.ABORTED,
         Code.CHECK_FAILED,
         Code.VERSION_MISMATCH,
         Code.VALUE_TOO_LONG,
@@ -80,9 +80,9 @@ _DECIDED: Final = frozenset(
 
 The home shard has either recorded them, or accepts nothing more from this session.
 """
-_CONFLICT: Final = frozenset({Code.TAKEN, Code.SETTLED})
+_CONFLICT: Final = frozenset({Code.LOCK_CONFLICT, Code.ABORTED})
 _TRANSIENT: Final = frozenset(
-    {Code.ELSEWHERE, Code.SESSION_EXPIRED, Code.SEQUENCE_STALE, Code.GONE}
+    {Code.SHARD_NOT_LOCAL, Code.SESSION_EXPIRED, Code.SEQUENCE_STALE, Code.TRANSACTION_NOT_FOUND}
 )
 """Rejections that are unrelated to the keys' state, so another attempt may succeed."""
 
@@ -129,7 +129,7 @@ class PrepareAll(NamedTuple):
     """
 
     allocated: AllocatedId
-    parts: tuple[Part, ...]
+    parts: tuple[Participant, ...]
     seconds: float
     are_pieces: bool = False
 
@@ -141,7 +141,7 @@ class KeepAlive(NamedTuple):
     """
 
     allocated: AllocatedId
-    parts: tuple[Part, ...]
+    parts: tuple[Participant, ...]
     seconds: float
     are_pieces: bool
 
@@ -153,13 +153,13 @@ class Decide(NamedTuple):
     """
 
     allocated: AllocatedId
-    parts: tuple[Part, ...]
+    parts: tuple[Participant, ...]
     others: tuple[ShardId, ...]
     seconds: float
 
 
 class QueryOutcome(NamedTuple):
-    """Send a `Settle` to resolve the outcome, with retries. The result is as for `Decide`."""
+    """Send a `ResolveOutcome`, with retries. The result is as for `Decide`."""
 
     allocated: AllocatedId
     seconds: float
@@ -198,7 +198,7 @@ class RunInBackground(NamedTuple):
 class ReportResult(NamedTuple):
     """Deliver the outcome to the caller, which receives only the first. The result is None."""
 
-    outcome: Done | ShardKVError
+    outcome: TxnResult | ShardKVError
 
 
 class Await(NamedTuple):
@@ -310,7 +310,7 @@ class Coordinator:
 
     # One attempt. It returns the outcome, or None if it was aborted and may be retried.
 
-    def _attempt(self) -> "Generator[Step, Any, Done | ShardKVError | None]":
+    def _attempt(self) -> "Generator[Step, Any, TxnResult | ShardKVError | None]":
         groups = yield Locate(tuple([share.part.shard for share in self._parts]))
         local = [share for share in self._parts if self._is_in_commit(share, groups)]
         remote = [share for share in self._parts if share not in local]
@@ -439,7 +439,7 @@ class Coordinator:
         local: Sequence[ShardPart],
         remote: Sequence[ShardPart],
         tally: WriteResults,
-    ) -> "Generator[Step, Any, Done | ShardKVError | None]":
+    ) -> "Generator[Step, Any, TxnResult | ShardKVError | None]":
         """Send the `Commit`, and finish the transaction according to the home shard's response."""
         parts = tuple([share.part for share in local])
         others = tuple(sorted({share.part.shard for share in remote}))
@@ -451,11 +451,11 @@ class Coordinator:
             settled = yield from self._await_home(QueryOutcome(allocated, self._remaining))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(allocated)
-                if isinstance(settled, Answer) and settled.code is Code.GONE:
+                if isinstance(settled, Answer) and settled.code is Code.TRANSACTION_NOT_FOUND:
                     # A participant that is still prepared implies an abort. After a commit, the
                     # home shard would still have the outcome (W5).
                     yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
-                if isinstance(reply, NotAllowed):  # Every attempt of the `Commit` was denied.
+                if isinstance(reply, PermissionDenied):  # Every attempt of the `Commit` was denied.
                     return reply
                 return OutcomeUnknown(
                     "the home shard no longer knows whether the transaction committed"

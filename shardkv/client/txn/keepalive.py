@@ -22,7 +22,7 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.coordinator import KeepAlive
 from shardkv.client.txn.transaction import PreparePending
-from shardkv.protocol.commands import Check, CheckKind, Part
+from shardkv.protocol.commands import Check, CheckKind, Participant
 
 KEEPALIVE_SECONDS: Final = 0.5
 """The interval between keepalives. A leader waits at least four times as long."""
@@ -38,10 +38,10 @@ class KeepAliveEngine(Protocol):
     def start(self, pending: Pending, seconds: float) -> None: ...
 
 
-def keepalive_part(part: Part) -> Part:
+def keepalive_part(part: Participant) -> Participant:
     """Return a part for the same shard that requires a key to be both absent and present (W9)."""
     key = part.checks[0].key if part.checks else part.writes[0].key
-    return Part(
+    return Participant(
         part.shard, (Check(CheckKind.VERSION, key, 0), Check(CheckKind.VERSION, key, None)), ()
     )
 

@@ -39,7 +39,7 @@ from shardkv.limits import (
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
 )
-from shardkv.protocol.commands import BatchWrite, Check, Part, TransactionId
+from shardkv.protocol.commands import BatchWrite, Check, Participant, TransactionId
 
 PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
 """The number of checks and writes at which a piece is full."""
@@ -63,7 +63,7 @@ def _operation_bytes(operation: Check | Write) -> int:
     return len(operation.key)
 
 
-def _part_weight(part: Part) -> tuple[int, int]:
+def _part_weight(part: Participant) -> tuple[int, int]:
     """Return the number of a part's checks and writes, and their total length."""
     length = sum([_operation_bytes(check) for check in part.checks])
     length += sum([_operation_bytes(write) for write in part.writes])
@@ -107,7 +107,7 @@ def split_into_pieces(
         written[piece_of[write.key]].append(at)
     return [
         ShardPart(
-            Part(
+            Participant(
                 shard, tuple([checks[i] for i in check_ids]), tuple([writes[i] for i in write_ids])
             ),
             tuple([share.checks[at] for at in check_ids]),

@@ -24,13 +24,13 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
-from shardkv.transactions import Checked, Done, Version, Written
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
 from shardkv.types import Delete, Keep, Put, Row
 from shardkv.types import Version as RowVersion
 from shardkv.util.backoff import exponential_delay
 
 T = TypeVar("T")
-CommitRequest: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
+CommitRequest: TypeAlias = tuple[tuple[TxnCheck, ...], tuple[TxnWrite, ...]]
 """The checks and writes that commit an attempt."""
 
 PAUSE_SECONDS_MIN: Final = 0.002
@@ -83,12 +83,12 @@ class ReadWriteSet:
         self._written[name] = Delete(name)
 
     @property
-    def checks(self) -> tuple[Checked, ...]:
+    def checks(self) -> tuple[TxnCheck, ...]:
         """Checks that every key that was read still has the same version."""
         return tuple([Version(key, row.version) for key, row in self.rows.items()])
 
     @property
-    def writes(self) -> tuple[Written, ...]:
+    def writes(self) -> tuple[TxnWrite, ...]:
         return tuple(self._written.values())
 
     @property
@@ -191,9 +191,9 @@ class TransactionStore(Protocol):
 
     async def get_row(self, key: bytes, *, timeout: float | None) -> Row: ...
     async def txn(
-        self, checks: Sequence[Checked], writes: Sequence[Written] = ..., *,
+        self, checks: Sequence[TxnCheck], writes: Sequence[TxnWrite] = ..., *,
         session: ReadSession | None = ..., timeout: float | None = ...,
-    ) -> Done: ...  # fmt: skip
+    ) -> TxnResult: ...  # fmt: skip
 
 
 class BufferedWrites:

@@ -49,7 +49,7 @@ from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, split
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
-from shardkv.protocol.commands import Check, CheckKind, Part
+from shardkv.protocol.commands import Check, CheckKind, Participant
 from shardkv.protocol.files import is_head
 from shardkv.protocol.kv import (
     KV,
@@ -61,7 +61,7 @@ from shardkv.protocol.kv import (
     encode_frame,
 )
 from shardkv.routing import Routing
-from shardkv.transactions import Done, Version
+from shardkv.transactions import TxnResult, Version
 from shardkv.types import LOCKED, Answer, Code, Row
 from shardkv.util.backoff import exponential_delay
 
@@ -224,7 +224,7 @@ class WaitingCoordinator(Coordinator):
             locked = [
                 share
                 for share, reply in zip(left, replies, strict=True)
-                if isinstance(reply, Answer) and reply.code is Code.TAKEN
+                if isinstance(reply, Answer) and reply.code is Code.LOCK_CONFLICT
             ]
             others = [
                 (share, reply)
@@ -240,7 +240,7 @@ class WaitingCoordinator(Coordinator):
             if self._remaining <= 0:
                 break
             yield Pause(self._rng.uniform(0, PREPARE_RETRY_SECONDS * min(attempt + 1, 4)))
-        return False, self._abort_error(left, Answer(Code.TAKEN))
+        return False, self._abort_error(left, Answer(Code.LOCK_CONFLICT))
 
 
 class LockedSnapshot(WaitingCoordinator):
@@ -315,7 +315,7 @@ class HomeShardLock(WaitingCoordinator):
         callback: Callable[[], Awaitable[object]],
         **kwargs: Any,
     ) -> None:
-        super().__init__((ShardPart(Part(other, (), ()), (), ()), home), **kwargs)
+        super().__init__((ShardPart(Participant(other, (), ()), (), ()), home), **kwargs)
         self._callback = callback
 
     def _decide(
@@ -324,7 +324,7 @@ class HomeShardLock(WaitingCoordinator):
         local: Sequence[ShardPart],
         remote: Sequence[ShardPart],
         tally: WriteResults,
-    ) -> "Generator[Step, Any, Done | ShardKVError | None]":
+    ) -> "Generator[Step, Any, TxnResult | ShardKVError | None]":
         outcome = yield Await(self._callback)
         yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
         yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))

@@ -39,18 +39,18 @@ from shardkv.protocol.commands import (
     CheckKind,
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Op,
-    Part,
+    Participant,
     Prepare,
-    Settle,
+    ResolveOutcome,
     TransactionId,
     check_transaction,
 )
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
-from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
+from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
 from shardkv.types import Answer, Append, Code, Delete, Put
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ _FACTS: Final = 3
 class ShardPart(NamedTuple):
     """The checks and writes for one shard, and their indexes in the caller's lists."""
 
-    part: Part
+    part: Participant
     checks: tuple[int, ...]
     writes: tuple[int, ...]
 
@@ -91,7 +91,7 @@ def split_by_shard(
     shares: list[ShardPart] = []
     for shard in sorted(by_shard, reverse=True) if len(by_shard) > 1 else by_shard:
         checked, check_indexes, written, write_indexes = by_shard[shard]
-        part = Part(shard, tuple(checked), tuple(written))
+        part = Participant(shard, tuple(checked), tuple(written))
         shares.append(ShardPart(part, tuple(check_indexes), tuple(write_indexes)))
     return tuple(shares)
 
@@ -118,9 +118,9 @@ class WriteResults:
                     at += 1
 
     @property
-    def result(self) -> Done:
+    def result(self) -> TxnResult:
         """The result for the caller."""
-        return Done(tuple(self._versions), tuple(self._numbers))
+        return TxnResult(tuple(self._versions), tuple(self._numbers))
 
 
 def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
@@ -135,7 +135,7 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     return answer
 
 
-Unnumbered: TypeAlias = Commit | Finish | Settle | Forget
+Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes
 
 
 class TransactionPending(Pending):
@@ -164,7 +164,7 @@ class TransactionPending(Pending):
             length: The total size of the keys and values, if it has already been validated.
         """
         if length is None:
-            length = check_transaction([Part(NO_SHARD, checks, writes)])
+            length = check_transaction([Participant(NO_SHARD, checks, writes)])
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
         self.checks = checks
         self.writes = writes
@@ -191,7 +191,7 @@ class TransactionPending(Pending):
         home = max(self.parts, key=lambda share: (owner(share.part.shard), share.part.shard))
         return (home, *[share for share in self.parts if share is not home])
 
-    def parse_result(self, answer: Answer) -> Done:
+    def parse_result(self, answer: Answer) -> TxnResult:
         tally = WriteResults(self.writes)
         tally.record(self.parts, answer.facts)
         return tally.result
@@ -257,7 +257,7 @@ class PreparePending(Pending):
         future: "asyncio.Future[Any]",
         transaction: TransactionId,
         home_floor: int,
-        part: Part,
+        part: Participant,
         session: ReadSession | None = None,
         is_piece: bool = False,
     ) -> None:
@@ -295,8 +295,8 @@ class PreparePending(Pending):
 class TransactionIdPending(Pending):
     """A sequence number in the home shard's session, which serves as the transaction ID.
 
-    It is never sent itself, but `Commit` and `Settle` use it. It stays outstanding until it is
-    released.
+    It is never sent itself, but `Commit` and `ResolveOutcome` use it. It stays outstanding until it
+    is released.
     """
 
     __slots__ = ()
@@ -306,7 +306,7 @@ class TransactionIdPending(Pending):
         self.shard = home
 
 
-def _part_bytes(part: Part) -> int:
+def _part_bytes(part: Participant) -> int:
     """Return the number of bytes that a part adds to a frame."""
     _, checks, writes = part
     size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes))
@@ -376,7 +376,7 @@ def to_operations(given: Iterable[T], what: str) -> tuple[T, ...]:
     return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
-def to_wire_check(at: int, check: Checked) -> Check:
+def to_wire_check(at: int, check: TxnCheck) -> Check:
     """Convert the check at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = check
     match check:
@@ -395,7 +395,7 @@ def to_wire_check(at: int, check: Checked) -> Check:
             )
 
 
-def to_wire_write(at: int, write: Written) -> Write:
+def to_wire_write(at: int, write: TxnWrite) -> Write:
     """Convert the write at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = write
     try:
@@ -465,5 +465,5 @@ def build_transaction(
 
 def _check_large(checks: Sequence[Check], writes: Sequence[Write]) -> int:
     """Validate a transaction that may take several commands, and return its size in bytes."""
-    parts = [Part(ShardId(0), tuple(checks), tuple(writes))]
+    parts = [Participant(ShardId(0), tuple(checks), tuple(writes))]
     return check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)

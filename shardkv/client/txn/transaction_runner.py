@@ -51,9 +51,9 @@ from shardkv.client.txn.transaction import (
 )
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
+from shardkv.protocol.commands import Commit, Finish, ForgetOutcomes, ResolveOutcome, TransactionId
 from shardkv.protocol.kv import KV_3, Result
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code
 
 PROBE_SECONDS: Final = 1.0
@@ -143,7 +143,7 @@ class ControlOperations(Operations):
             return ""
         if link is not None and self._loop.time() < self._next_probe_at.get(link.gid, 0.0):
             return link.blocked_reason
-        probe = ControlPending(self._loop.create_future(), Forget(home))
+        probe = ControlPending(self._loop.create_future(), ForgetOutcomes(home))
         self.start(probe, min(seconds, PROBE_SECONDS))
         try:
             await probe.future
@@ -185,7 +185,7 @@ class ControlOperations(Operations):
             # A backup defers new pieces until the prepared ones are finished, so waiting would
             # deadlock. As after a timeout, the coordinator aborts and makes another attempt.
             self._give_up(pending, "a backup is starting")
-        elif result.code is Code.TOO_EARLY:
+        elif result.code is Code.FEATURE_LEVEL_TOO_LOW:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
             # Participants know the transaction by this ID, so only the next one gets a new session.
@@ -195,7 +195,7 @@ class ControlOperations(Operations):
                 self._fail(pending, OutcomeUnknown("the session expired before a response arrived"))
             else:
                 self._finish(pending, result)
-        elif result.code is Code.GONE and isinstance(pending, PreparePending):
+        elif result.code is Code.TRANSACTION_NOT_FOUND and isinstance(pending, PreparePending):
             # The home shard's session belongs to another user. The next attempt opens a new one.
             if pending.id.home in self._sessions:  # The engine for keepalives may have none.
                 self._sessions[pending.id.home].remove_session_id(pending.id.session)
@@ -225,7 +225,7 @@ FULL_FORGET_SECONDS: Final = 0.02
 FULL_SECONDS: Final = 10.0
 """How long the shorter interval applies after a rejection. It is harmless if a lock caused it."""
 FORGET_TIMEOUT_SECONDS: Final = 10.0
-"""How long a `Forget` is retried. After that, the home shard's leader cleans up."""
+"""How long a `ForgetOutcomes` is retried. After that, the home shard's leader cleans up."""
 
 _SUSPENDED: Final = object()
 """Returned in place of a step's result if the result will arrive asynchronously."""
@@ -259,7 +259,7 @@ class TransactionRunner:
 
     async def transact(
         self, coordinator: Coordinator, session: ReadSession | None, size: int = 0
-    ) -> Done:
+    ) -> TxnResult:
         """Run a transaction, and return its result or raise its error.
 
         Args:
@@ -269,7 +269,7 @@ class TransactionRunner:
             raise self._budget.overloaded_error()
         self._budget.operations += 1
         self._budget.size += size
-        result: asyncio.Future[Done] = self.loop.create_future()
+        result: asyncio.Future[TxnResult] = self.loop.create_future()
         try:
             _Run(self, coordinator, coordinator.run(), result, session).start()
             return await result
@@ -326,7 +326,7 @@ class TransactionRunner:
             self._forget_timer = self.loop.call_later(FORGET_SECONDS, self._send_all_forgets)
 
     def on_commit_rejected(self, home: ShardId) -> None:
-        """Speed up `Forget` for a home shard that rejected a commit and may be at its limit."""
+        """Speed up `ForgetOutcomes` after a home shard rejected a commit, as it may be full."""
         now = self.loop.time()
         if now >= self._full_until.get(home, 0.0):  # Otherwise one is sent soon anyway.
             self._send_forget(home)
@@ -341,9 +341,9 @@ class TransactionRunner:
 
     def _send_forget(self, home: ShardId) -> None:
         if ids := self._forgettable.pop(home, None):
-            self.spawn(self._notify_home(Forget(home, tuple(ids))))
+            self.spawn(self._notify_home(ForgetOutcomes(home, tuple(ids))))
 
-    async def _notify_home(self, forget: Forget) -> None:
+    async def _notify_home(self, forget: ForgetOutcomes) -> None:
         pending = ControlPending(self.loop.create_future(), forget)
         await self.run_all([pending], FORGET_TIMEOUT_SECONDS)
 
@@ -389,7 +389,7 @@ class _Run:
         runner: TransactionRunner,
         coordinator: Coordinator,
         steps: "Generator[Step, Any, None]",
-        result: "asyncio.Future[Done]",
+        result: "asyncio.Future[TxnResult]",
         session: ReadSession | None,
         *,
         is_background: bool = False,
@@ -505,7 +505,7 @@ class _Run:
     def _query_outcome(self, step: QueryOutcome) -> Any:
         allocated, seconds = step
         home, session, seq = allocated.id
-        settle = Settle(home, session, seq, allocated.floor)
+        settle = ResolveOutcome(home, session, seq, allocated.floor)
         return self._send_all(
             (ControlPending(self._runner.loop.create_future(), settle),), seconds, _settle_answer
         )
@@ -641,7 +641,7 @@ class _Run:
         if commit is not None and self._awaits_commit and answered in (None, commit.future):
             self._awaits_commit = False
             reply = _outcome_of(commit) if commit.future.done() else None
-            if isinstance(reply, Answer) and reply.code is Code.TAKEN:
+            if isinstance(reply, Answer) and reply.code is Code.LOCK_CONFLICT:
                 self._runner.on_commit_rejected(commit.shard)
             self._advance(reply)
 

@@ -3,8 +3,8 @@
 If one group serves all keys, the transaction is sent to it as a single command. Its ID comes from
 the client's session in the *home shard*, the highest of its shards. It is retried with the same ID
 and content until its outcome is certain, so it is applied at most once. During a migration, the
-group may briefly not serve all shards. It then responds with `ELSEWHERE` without applying anything,
-and the same command is retried.
+group may briefly not serve all shards. It then responds with `SHARD_NOT_LOCAL` without applying
+anything, and the same command is retried.
 
 If the keys span several groups, a `Coordinator` (`coordinator.py`) takes over, but only once any
 single command that was sent can no longer commit.
@@ -35,9 +35,9 @@ from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
-from shardkv.protocol.commands import Settle
+from shardkv.protocol.commands import ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Row
 
 
@@ -57,7 +57,7 @@ class Transactions(Operations):
     _keepalives: ControlOperations | None = None  # Created for the first keepalive.
     _owned_transports: tuple[Transport, ...] = ()  # Closed with this engine.
 
-    async def transact(self, pending: TransactionPending, timeout: object) -> Done:
+    async def transact(self, pending: TransactionPending, timeout: object) -> TxnResult:
         """Run a transaction, and return its result or raise its error."""
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
@@ -68,7 +68,7 @@ class Transactions(Operations):
         seconds = self.resolve_timeout(timeout)
         if not self._is_known_cross_group(pending) or not seconds > 0:
             try:
-                done: Done = await self.run(pending, timeout)
+                done: TxnResult = await self.run(pending, timeout)
             except _Replan:
                 pass
             else:
@@ -90,7 +90,7 @@ class Transactions(Operations):
         pending: TransactionPending,
         timeout: object,
         read: Callable[[], Awaitable[object]] | None,
-    ) -> Done:
+    ) -> TxnResult:
         """Run a transaction in pieces. If `read` is given, call it while the keys are locked."""
         # Imported on first use.
         from shardkv.client.txn.large import LargeCoordinator, LockedRead, split_into_pieces
@@ -240,7 +240,7 @@ class Transactions(Operations):
         """
         session = pending.session
         assert session is not None, "the transaction must have been sent"
-        settle = Settle(pending.shard, session.number, pending.seq, session.floor)
+        settle = ResolveOutcome(pending.shard, session.number, pending.seq, session.floor)
         operation = ControlPending(self._loop.create_future(), settle)
         (answer,) = await self._get_runner().run_all([operation], LINGER_SECONDS)
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
@@ -257,13 +257,13 @@ class Transactions(Operations):
             super()._on_rejected(gid, pending, result)
             return
         match result.code:
-            case Code.ELSEWHERE:
+            case Code.SHARD_NOT_LOCAL:
                 pending.blocked_reason = (
-                    f"group {gid} does not currently serve shard {result.facts[0]}"
+                    f"group {gid} does not currently serve shard {result.shard}"
                 )
                 self._park(pending)
                 self._cluster_view.refresh()
-            case Code.TOO_EARLY:
+            case Code.FEATURE_LEVEL_TOO_LOW:
                 pending.blocked_reason = f"group {gid} does not accept transactions yet"
                 self._park(pending)
             case _:

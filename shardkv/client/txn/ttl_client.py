@@ -29,9 +29,9 @@ from shardkv.protocol.kv import (
     BadFrame,
     GetTtl,
     GetWithTtl,
-    RowWithTtl,
     Status,
     TtlResult,
+    TtlRow,
     decode_reply,
 )
 from shardkv.protocol.locks import (
@@ -42,7 +42,7 @@ from shardkv.protocol.locks import (
     encode_queue,
 )
 from shardkv.routing import Routing
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Version
 
 QUEUE_SECONDS: Final = 5.0
@@ -267,7 +267,7 @@ class TtlClient:
         once: IdempotencyKey | None,
         session: ReadSession | None,
         timeout: object,
-    ) -> Done:
+    ) -> TxnResult:
         """Atomically apply writes, some of which set a TTL."""
         pending = TtlPending(self._loop.create_future(), writes, once)
         pending.read_session = session
@@ -283,13 +283,13 @@ class TtlClient:
         """Start a `get_ttl` and return its future. See `Operations.submit`."""
         return self.engine.submit(GetTtlPending(self._loop.create_future(), key), None)
 
-    async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
+    async def get_with_ttl(self, key: bytes, timeout: object) -> TtlRow:
         """Return the key's value, version and remaining TTL in milliseconds."""
         pending = GetWithTtlPending(self._loop.create_future(), key)
-        row: RowWithTtl = await self.engine.run(pending, timeout)
+        row: TtlRow = await self.engine.run(pending, timeout)
         return row
 
-    def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
+    def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[TtlRow]":
         """Start a `get_with_ttl` and return its future. See `Operations.submit`."""
         pending = GetWithTtlPending(self._loop.create_future(), key)
         pending.expects_more = True

@@ -34,8 +34,8 @@ from shardkv.limits import PAGE_ROWS_MAX
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
+    from shardkv.client.blocking_watches import Watch
     from shardkv.client.stores import BlockingViewStore
-    from shardkv.client.watches import Changes
     from shardkv.coordination import Change
 
 V = TypeVar("V")
@@ -417,7 +417,7 @@ class ViewWatch(Iterator[ViewChange[V]]):
     continues with the following change.
     """
 
-    def __init__(self, changes: "Changes", schema: Schema[V]) -> None:
+    def __init__(self, changes: "Watch", schema: Schema[V]) -> None:
         self._changes, self._schema = changes, schema
         self._undecoded: list[Change] = []  # Keeps an event if its decoding is interrupted.
 

@@ -23,7 +23,7 @@ from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import KEEP, Keep
 from shardkv.util.text import quoted
 
@@ -143,7 +143,7 @@ class Schema(Generic[V]):
             if data is not None
         }
 
-    def item(self, row: Listed) -> tuple[str, V]:
+    def item(self, row: ListEntry) -> tuple[str, V]:
         """Decode an entry of a listing with values."""
         assert row.value is not None, "the listing must include values"
         if is_head(row.value):

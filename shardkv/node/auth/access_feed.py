@@ -25,7 +25,7 @@ from typing import Final
 
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
-from shardctrler.errors import NotAllowed, ShardCtrlerError
+from shardctrler.errors import PermissionDenied, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir import access_file, location_check, node_directory
@@ -215,7 +215,7 @@ class AccessFeed:
             is_bootstrapped = self._feed is not None and self._feed.number > 0
             try:
                 newest = await self._client.access(known, timeout=RPC_SECONDS)
-            except NotAllowed:
+            except PermissionDenied:
                 if not self.is_refused:
                     log.error("the controller rejected this node: %s", NODE_AUTH_REQUIRED)
                 self.is_refused = True

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from shardkv.errors import ShardKVError, TooManyLogins, WrongLogin
+from shardkv.errors import InvalidCredentials, ShardKVError, TooManyLogins
 from shardkv.util.text import one_line
 
 AGGREGATION_SECONDS: Final = 60.0
@@ -78,7 +78,7 @@ class AuditLog:
 
     def record_error(self, audit_event: AuditEvent, error: ShardKVError) -> None:
         """Record a rejection caused by `error`."""
-        if isinstance(error, WrongLogin | TooManyLogins):
+        if isinstance(error, InvalidCredentials | TooManyLogins):
             audit_event = audit_event._replace(user=error.known_name, what="login")
         # The message of `TooManyLogins` contains the name as it was typed.
         why = "too many wrong passwords" if isinstance(error, TooManyLogins) else str(error)

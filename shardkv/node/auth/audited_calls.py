@@ -22,7 +22,7 @@ from shardctrler.node_states import states_set_by
 from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
 from shardkv.access.tokens import TOKEN_SCHEME, parse_token
-from shardkv.errors import InvalidArgument, NotAllowed
+from shardkv.errors import InvalidArgument, PermissionDenied
 from shardkv.node.auth.audit import OK, AuditEndpoint, AuditEvent
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
@@ -68,7 +68,7 @@ class AuditedCalls:
             _audit_refusal(self._authenticator, audit_event, refused)
             raise
 
-    def _on_denied(self, peer: PeerInfo, error: NotAllowed) -> None:
+    def _on_denied(self, peer: PeerInfo, error: PermissionDenied) -> None:
         self._authenticator.audit.record_rejection(self._audit_event(peer, "kv"), str(error))
 
     def _audit_event(self, peer: PeerInfo, what: str) -> AuditEvent:
@@ -188,12 +188,12 @@ def _describe_change(change: commands.Change, before: UserTable) -> str:
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
-        case commands.Adopt() if (states := states_set_by(change)) is not None:
+        case commands.RestoreConfig() if (states := states_set_by(change)) is not None:
             each = (f"{node} {state.name.lower()}" for node, state in states.items())
             return f"node states: {', '.join(each) or 'no registered node is affected'}"
-        case commands.Adopt() if is_backup_record_command(change):
+        case commands.RestoreConfig() if is_backup_record_command(change):
             return ""  # a consequence of `backup.done`
-        case commands.Adopt(view):
+        case commands.RestoreConfig(view):
             return (
                 f"publish or adopt configuration {view.config.number}, or set replication factors "
                 "or auto-grow"

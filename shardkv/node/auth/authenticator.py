@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
 from shardkv.access.tokens import ANONYMOUS, Credential
-from shardkv.errors import TokenExpired, Unavailable, WrongLogin
+from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
 from shardkv.node.auth.audit import AuditEndpoint, AuditEvent, AuditLog
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS, ConnectedClient
 
@@ -168,7 +168,7 @@ class Authenticator:
             certificate: The names in the client's certificate.
 
         Raises:
-            WrongLogin: No user has this name and secret.
+            InvalidCredentials: No user has this name and secret.
             TokenExpired: The token is correct but has expired.
             Unavailable: The user table has not been received yet.
         """
@@ -179,7 +179,7 @@ class Authenticator:
             return self.authenticate_locally(credential, certificate)
         except TokenExpired:  # an expiry time never changes, so the controller cannot help
             raise
-        except WrongLogin:  # the user may be so new that only the controller knows it
+        except InvalidCredentials:  # the user may be so new that only the controller knows it
             await self._refresh()
             return self.authenticate_locally(credential, certificate)
 
@@ -198,6 +198,6 @@ class Authenticator:
                 return user
         if users.is_open or credential == ANONYMOUS:
             return users.table.anybody
-        wrong = TokenExpired() if found else WrongLogin()
+        wrong = TokenExpired() if found else InvalidCredentials()
         wrong.known_name = self.known_name(credential.name)
         raise wrong

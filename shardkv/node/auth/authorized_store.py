@@ -27,7 +27,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListPage
 from shardkv.client.range_delete import key_range, prefix_range
-from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
+from shardkv.client.recipes.files import FileInfo, FileOpening, FileReader, Files, FileWriter
 from shardkv.client.selection import select
 from shardkv.client.usage_reports import HotReport, UsageReport
 from shardkv.client.watches import Watch
@@ -35,9 +35,9 @@ from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import IdempotencyRecord
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.kv import TtlResult
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.usage import LIMIT_DEFAULT
-from shardkv.transactions import Checked, Done, Written
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import BatchOperation, Row, Version
 
 Key = TypeVar("Key", bound=bytes | str)
@@ -69,7 +69,7 @@ def _requires_permission(
 class AuthorizedClerk:
     """A clerk for one request of a restricted user.
 
-    Each method raises `NotAllowed`, before reading or writing anything, if the user lacks a
+    Each method raises `PermissionDenied`, before reading or writing anything, if the user lacks a
     permission for one of its keys.
 
     Args:
@@ -83,7 +83,7 @@ class AuthorizedClerk:
         self._ongoing: dict[tuple[RequiredPermission, bytes], None] = {}
 
     def require(self, need: RequiredPermission, key: bytes | str, *, ongoing: bool = False) -> None:
-        """Raise `NotAllowed` if the user lacks permission `need` on `key`.
+        """Raise `PermissionDenied` if the user lacks permission `need` on `key`.
 
         Args:
             ongoing: Whether this is a long-running write, whose permission `reauthorize` must check
@@ -95,7 +95,7 @@ class AuthorizedClerk:
             self._ongoing[need, name] = None
 
     def reauthorize(self) -> None:
-        """Raise `NotAllowed` if the user has lost a permission that an ongoing operation needs."""
+        """Raise `PermissionDenied` if the user has lost a permission during an operation."""
         for need, name in self._ongoing:
             require_permission(self.permissions, need, name)
 
@@ -162,12 +162,12 @@ class AuthorizedClerk:
 
     async def txn(
         self,
-        checks: Iterable[Checked],
-        writes: Iterable[Written] = (),
+        checks: Iterable[TxnCheck],
+        writes: Iterable[TxnWrite] = (),
         *,
         session: ReadSession | None = None,
         timeout: float | None = None,
-    ) -> Done:
+    ) -> TxnResult:
         all_checks, all_writes = list(checks), list(writes)
         self._authorize_all(READ, [check.key for check in all_checks])
         self._authorize_all(WRITE, [write.key for write in all_writes])
@@ -177,7 +177,7 @@ class AuthorizedClerk:
         self._authorize_range(prefix, options)
         return await self.clerk.list_page(prefix, **options)
 
-    def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[Listed]:
+    def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[ListEntry]:
         self._authorize_range(prefix, options)
         return self.clerk.list(prefix, **options)
 
@@ -273,7 +273,7 @@ class AuthorizedFiles:
     @overload
     def open(
         self, key: bytes | str, mode: Literal["rb"] = "rb", *, timeout: float | None = None
-    ) -> Opening[FileReader]: ...
+    ) -> FileOpening[FileReader]: ...
     @overload
     def open(
         self,
@@ -282,13 +282,13 @@ class AuthorizedFiles:
         *,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> Opening[FileWriter]: ...
-    def open(self, key: bytes | str, mode: Any = "rb", **options: Any) -> Opening[Any]:
+    ) -> FileOpening[FileWriter]: ...
+    def open(self, key: bytes | str, mode: Any = "rb", **options: Any) -> FileOpening[Any]:
         self._store.require(READ if mode == "rb" else WRITE, key, ongoing=True)
-        opening: Opening[Any] = self._files.open(key, mode, **options)
-        return Opening(lambda: self._open_authorized(opening)) if mode == "rb" else opening
+        opening: FileOpening[Any] = self._files.open(key, mode, **options)
+        return FileOpening(lambda: self._open_authorized(opening)) if mode == "rb" else opening
 
-    async def _open_authorized(self, opening: Opening[FileReader]) -> FileReader:
+    async def _open_authorized(self, opening: FileOpening[FileReader]) -> FileReader:
         """Open a file for reading, and authorize it by the name in its record.
 
         A user can write a file head that refers to the chunks of another user's file, so the head

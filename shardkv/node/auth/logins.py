@@ -23,7 +23,7 @@ from typing import Final
 from shardkv.access import tokens
 from shardkv.access.passwords import GuessSource, PasswordChecker, RunInThread
 from shardkv.access.table import ANYBODY, User, UserIndex
-from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
+from shardkv.errors import InvalidArgument, InvalidCredentials, TooManyLogins, Unauthenticated
 from shardkv.node.auth.authenticator import Authenticator
 
 CACHED_MAX: Final = 4096
@@ -65,7 +65,7 @@ class CredentialVerifier:
 
         Raises:
             InvalidArgument: There are several headers. A proxy might have checked a different one.
-            NotLoggedIn: The authentication scheme is not supported.
+            Unauthenticated: The authentication scheme is not supported.
         """
         if not authorization:
             return await self.authenticator.authenticate(None, certificate)
@@ -98,34 +98,34 @@ class CredentialVerifier:
                 user = await self.verify_login(name, secret, address)
                 is_token = tokens.parse_token(secret) is not None
                 return user, None if is_token else self._passwords.source(name, address)
-        raise NotLoggedIn
+        raise Unauthenticated
 
     async def verify_token(self, text: str) -> User:
-        """Return the user that a token belongs to, or raise `WrongLogin` or `Unavailable`."""
+        """Return a token's user, or raise `InvalidCredentials` or `Unavailable`."""
         credential = tokens.parse_token(text)
         if credential is None:
-            raise WrongLogin
+            raise InvalidCredentials
         return await self.authenticator.authenticate(credential)
 
     async def verify_login(self, name: str, secret: str, address: str) -> User:
         """Return the user with this name if `secret` is their token or password.
 
         Raises:
-            WrongLogin: No user has this name and secret.
+            InvalidCredentials: No user has this name and secret.
             TooManyLogins: There were too many wrong passwords, so this one was not checked.
             Overloaded: Too many passwords are waiting to be checked.
             Unavailable: The user table has not been received yet.
         """
         try:
             return await self._verify_secret(name, secret, address)
-        except (WrongLogin, TooManyLogins) as error:
+        except (InvalidCredentials, TooManyLogins) as error:
             error.known_name = self.authenticator.known_name(name)
             raise
 
     async def _verify_secret(self, name: str, secret: str, address: str) -> User:
         if (token := tokens.parse_token(secret)) is not None:
             if token.name != name:
-                raise WrongLogin
+                raise InvalidCredentials
             return await self.authenticator.authenticate(token)
         salt = self.authenticator.users.table.salt
         if not salt:  # No user has a password.
@@ -135,11 +135,11 @@ class CredentialVerifier:
 
 
 def _decode_basic_auth(encoded: bytes) -> tuple[str, str]:
-    """Decode the name and secret of Basic authentication (RFC 7617), or raise `WrongLogin`."""
+    """Decode a Basic name and secret (RFC 7617), or raise `InvalidCredentials`."""
     try:
         name, colon, secret = b64decode(encoded, validate=True).decode().partition(":")
     except (binascii.Error, ValueError):
-        raise WrongLogin from None
+        raise InvalidCredentials from None
     if not colon:
-        raise WrongLogin
+        raise InvalidCredentials
     return name, secret

@@ -8,7 +8,7 @@ from typing import Final
 from shardkv.access.rules import AccessRule, check_access
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex
 from shardkv.client.clerk import Clerk
-from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
+from shardkv.errors import PermissionDenied, ShardKVError, TooManyLogins, Unavailable
 from shardkv.node.auth.audit import AuditEvent, AuditLog
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.authorized_store import AuthorizedClerk, Store
@@ -88,7 +88,7 @@ class Principal:
         This also raises the errors of `authenticate`.
 
         Raises:
-            NotAllowed: The request is not allowed, or is no longer allowed.
+            PermissionDenied: The request is not allowed, or is no longer allowed.
             Unavailable: The user table has not been received yet.
         """
         if self._rule is _OPEN:
@@ -129,7 +129,7 @@ class Principal:
         async def authorize() -> BaseException | None:
             try:
                 await self.ensure_authorized()
-            except NotAllowed as refusal:
+            except PermissionDenied as refusal:
                 allowed.reschedule(loop.time())
                 return refusal
             except ShardKVError:  # transient: nothing is sent until `ensure_authorized` succeeds
@@ -170,7 +170,7 @@ class Principal:
 
     def audit_failure(self, error: BaseException) -> None:
         """Record the error that ended the call in the audit log, if it is an access rejection."""
-        if isinstance(error, NotAllowed | TooManyLogins):
+        if isinstance(error, PermissionDenied | TooManyLogins):
             self.audit.record_error(self.audit_event, error)
 
     def store(self, clerk: Clerk) -> Store:

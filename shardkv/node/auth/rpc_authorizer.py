@@ -24,7 +24,7 @@ from shardkv.access.rpc_table import METHODS
 from shardkv.access.rules import AccessRule, check_access, to_rpc_refusal
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, parse_token
-from shardkv.errors import NotAllowed, Unavailable, WrongLogin
+from shardkv.errors import InvalidCredentials, PermissionDenied, Unavailable
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.access import (
@@ -35,7 +35,7 @@ from shardkv.protocol.access import (
     ConnectedClients,
     Identity,
 )
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.util.text import shown
 
@@ -53,7 +53,7 @@ class RestrictedCalls:
     """
 
     def __init__(
-        self, user: User, version: int, keys: Keys, on_denied: Callable[[NotAllowed], None]
+        self, user: User, version: int, keys: Keys, on_denied: Callable[[PermissionDenied], None]
     ) -> None:
         self._user, self._version, self._keys = user, version, keys
         self._caller = (
@@ -70,7 +70,7 @@ class RestrictedCalls:
             if (keys := self._keys()) is None:
                 raise to_rpc_refusal(Unavailable("the node is starting"), self._version)
             return keys.handler(self._caller, method, body, default)
-        except NotAllowed as error:
+        except PermissionDenied as error:
             raise to_rpc_refusal(error, self._version) from None
 
     def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
@@ -78,7 +78,7 @@ class RestrictedCalls:
             return response
         try:
             return filter_reply(self._caller, method, body, response)
-        except NotAllowed as error:
+        except PermissionDenied as error:
             raise to_rpc_refusal(error, self._version) from None
 
 
@@ -106,7 +106,7 @@ class RpcAuthorizer:
         self._secret_variants = tokens.node_secret_variants(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.subscribe = authenticator.listen
-        self.on_denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
+        self.on_denied: Callable[[PeerInfo, PermissionDenied], None] = lambda *_: None
         """Called for each operation that is denied within a call."""
 
     def peer_handlers(
@@ -114,29 +114,29 @@ class RpcAuthorizer:
     ) -> Mapping[str, CallHandler]:
         """Return the handlers for the connection-level RPCs in `shardkv/protocol/access.py`."""
 
-        async def who(_: Nothing) -> tuple[object, ...]:
+        async def who(_: Empty) -> tuple[object, ...]:
             try:
                 user = self._user(peer)
-            except (NotAllowed, Unavailable) as error:
+            except (PermissionDenied, Unavailable) as error:
                 raise to_rpc_refusal(error, peer.version) from None
             return Identity(
                 user.name, int(user.is_operator), user.reads, user.writes, int(user.can_back_up)
             ).compatible()
 
-        async def callers(_: Nothing) -> ConnectedClients:
+        async def callers(_: Empty) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
             found = [self._connected_client(each, now - since) for each, since in connected]
             found += self._authenticator.anonymous.recent(now)
             found.sort(key=lambda caller: caller.stays_connected)
             return ConnectedClients(len(found), tuple(found[:CALLERS_MAX]))
 
-        return {WHO_AM_I: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, callers)}
+        return {WHO_AM_I: rpc_handler(Empty, who), CALLERS: rpc_handler(Empty, callers)}
 
     def _connected_client(self, peer: PeerInfo, seconds: float) -> ConnectedClient:
         is_node = self.is_node(peer)
         try:
             name = "" if is_node else self._user(peer).name
-        except (NotAllowed, Unavailable):  # its connection is being closed
+        except (PermissionDenied, Unavailable):  # its connection is being closed
             name = ANYBODY
         stays = is_node or name != ANYBODY
         return ConnectedClient(name, peer.address, shown(peer.sender), int(seconds), int(stays))
@@ -150,7 +150,7 @@ class RpcAuthorizer:
             return  # no need to query the controller
         try:
             await self._authenticator.authenticate(_presented_token(peer), peer.names)
-        except (NotAllowed, Unavailable) as error:
+        except (PermissionDenied, Unavailable) as error:
             raise to_rpc_refusal(error, peer.version) from None
 
     def policy_for(self, peer: PeerInfo) -> CallPolicy | None:
@@ -169,7 +169,7 @@ class RpcAuthorizer:
             if user.is_operator or self._authenticator.users.is_open:
                 return guard
             check_access(AccessRule.USER, user)
-        except (NotAllowed, Unavailable) as error:
+        except (PermissionDenied, Unavailable) as error:
             raise to_rpc_refusal(error, peer.version) from None
         return RestrictedCalls(user, peer.version, self._keys, partial(self.on_denied, peer))
 
@@ -179,7 +179,7 @@ class RpcAuthorizer:
         Until the cluster has users, such a caller is accepted on ports that require no certificate.
         """
         if self._authenticator.has_users:
-            raise NotAllowed(
+            raise PermissionDenied(
                 f"{peer.sender!r:.64} failed to authenticate as a node of this cluster: "
                 "copy the file `node.secret` to it from another node"
             )
@@ -198,10 +198,10 @@ class RpcAuthorizer:
 
 
 def _presented_token(peer: PeerInfo) -> Credential | None:
-    """Return the peer's token, or None if it sent none. Raise `WrongLogin` if it is malformed."""
+    """Return the peer's token, if any. Raise `InvalidCredentials` if it is malformed."""
     if not peer.credential.startswith(tokens.TOKEN_SCHEME):
         return None
     token = parse_token(peer.credential[1:].decode(errors="replace"))
     if token is None:
-        raise WrongLogin
+        raise InvalidCredentials
     return token

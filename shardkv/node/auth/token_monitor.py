@@ -25,7 +25,7 @@ from shardkv.datadir import token_usage_file
 from shardkv.node.auth.access_feed import RunInThread
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.access import USAGE, TokenUsage
-from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 
 log = logging.getLogger("shardkv.access")
 
@@ -58,11 +58,11 @@ class TokenMonitor:
     def serve(self, transport: Transport) -> None:
         """Register the handler of `access.usage`."""
 
-        async def usage(_: Nothing) -> TokenUsage:
+        async def usage(_: Empty) -> TokenUsage:
             self._forget_revoked()
             return TokenUsage(tuple(self._authenticator.last_used.items()))
 
-        transport.serve(USAGE, rpc_handler(Nothing, usage))
+        transport.serve(USAGE, rpc_handler(Empty, usage))
 
     def start(self) -> None:
         # The tasks are separate so that a slow disk cannot delay an expiry.

@@ -14,7 +14,7 @@ from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
-from shardkv.redis.data.structures import Keyed
+from shardkv.redis.data.structures import MemberCollection
 
 V = TypeVar("V")
 
@@ -84,7 +84,7 @@ def split_numkeys(args: Args) -> tuple[Args, Args]:
     return args[1 : count + 1], args[count + 1 :]
 
 
-def remove_members(rows: Rows, args: Args, kind: type[Keyed[Any]], verb: str) -> int:
+def remove_members(rows: Rows, args: Args, kind: type[MemberCollection[Any]], verb: str) -> int:
     """Run `HDEL`, `SREM` or `ZREM`, whose effect is `verb`. Return the number removed."""
     key, *members = args
     value = rows.get_as(key, kind)
@@ -97,7 +97,9 @@ def remove_members(rows: Rows, args: Args, kind: type[Keyed[Any]], verb: str) ->
     return len(existing)
 
 
-def random_members_reply(rows: Rows, args: Args, kind: type[Keyed[Any]], option: bytes) -> Reply:
+def random_members_reply(
+    rows: Rows, args: Args, kind: type[MemberCollection[Any]], option: bytes
+) -> Reply:
     """Run `HRANDFIELD` or `ZRANDMEMBER`, in which `option` asks for the values as well."""
     key, *words = args
     with_values = len(words) == 2 and words[1].upper() == option

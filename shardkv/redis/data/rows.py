@@ -48,7 +48,7 @@ from shardkv.redis.data.values import (
     is_segmented,
     string_write,
 )
-from shardkv.transactions import Version, Written
+from shardkv.transactions import TxnWrite, Version
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 from shardkv.util.text import quoted
 
@@ -124,7 +124,7 @@ class RunResult(NamedTuple):
     missing: Iterable[bytes] = ()
     needs_snapshot: bool = False
     checks: Sequence[Version] = ()
-    writes: Sequence[Written] = ()
+    writes: Sequence[TxnWrite] = ()
     rows: "Rows | None" = None
 
 
@@ -183,7 +183,7 @@ class Rows:
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
         self._is_non_atomic = False
-        self._published: list[Written] = []
+        self._published: list[TxnWrite] = []
 
     @cached_property
     def rng(self) -> Random:
@@ -426,7 +426,7 @@ class Rows:
                     if (name := segment_key(value.home, number)) not in self._seen:
                         yield name
 
-    def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
+    def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[TxnWrite]]:
         """Return the version checks and writes to commit.
 
         Each write checks the version of its own key.
@@ -434,7 +434,7 @@ class Rows:
         segments = SegmentWrites(self._nonce)
         expected = {n: row.version for n, row in self._seen.items() if not is_segment_key(n)}
         expected.update(watched)
-        writes: list[Written] = []
+        writes: list[TxnWrite] = []
         owned, foreign_homes = self._changed_collections()
         for name in self._changed:
             entry, version = self._cached[name], expected.get(name)
@@ -503,7 +503,7 @@ class Rows:
         }
 
     def rows_after_commit(
-        self, writes: Sequence[Written], versions: Sequence[int]
+        self, writes: Sequence[TxnWrite], versions: Sequence[int]
     ) -> dict[bytes, ReadRow]:
         """Return the rows of `unchanged_rows`, plus the committed writes at their new versions."""
         found = self.unchanged_rows

@@ -12,7 +12,7 @@ from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree_flush import flush
 from shardkv.redis.data.values import encode_head
-from shardkv.transactions import Written
+from shardkv.transactions import TxnWrite
 from shardkv.types import Append, Delete, Keep, Put
 
 
@@ -24,7 +24,7 @@ class SegmentWrites:
     """
 
     def __init__(self, nonce: int) -> None:
-        self.writes: list[Written] = []
+        self.writes: list[TxnWrite] = []
         self._nonce = nonce
         self._stored_homes: set[bytes] = set()
 
@@ -39,7 +39,7 @@ class SegmentWrites:
         value: Value,
         version: int | None,
         ttl: float | Keep | None,
-    ) -> Written:
+    ) -> TxnWrite:
         """Flush a large value, and return the write of its head. See `string_write`.
 
         Raises:

@@ -103,7 +103,7 @@ def check_bytes(args: Iterable[Any]) -> None:
         raise TypeError("expected byte strings")
 
 
-class Keyed(Value, Generic[V]):
+class MemberCollection(Value, Generic[V]):
     """A value that consists of distinct members."""
 
     def __init__(self, *indexes: Tree) -> None:
@@ -121,7 +121,7 @@ class Keyed(Value, Generic[V]):
         self.members.remove(args)
 
 
-class Hash(Keyed[bytes]):
+class Hash(MemberCollection[bytes]):
     kind = b"hash"
 
     def as_effects(self) -> Iterator[Effect]:
@@ -131,10 +131,10 @@ class Hash(Keyed[bytes]):
         check_bytes(args)
         self.members.update(dict(zip(args[::2], args[1::2], strict=True)))
 
-    verbs: ClassVar[Mapping[str, Verb]] = {"HSET": _set, "HDEL": Keyed._remove}
+    verbs: ClassVar[Mapping[str, Verb]] = {"HSET": _set, "HDEL": MemberCollection._remove}
 
 
-class Set(Keyed[int]):
+class Set(MemberCollection[int]):
     """Members that all have the value 1."""
 
     kind = b"set"
@@ -146,10 +146,10 @@ class Set(Keyed[int]):
         check_bytes(args)
         self.members.update(dict.fromkeys(args, 1))
 
-    verbs: ClassVar[Mapping[str, Verb]] = {"SADD": _add, "SREM": Keyed._remove}
+    verbs: ClassVar[Mapping[str, Verb]] = {"SADD": _add, "SREM": MemberCollection._remove}
 
 
-class SortedSet(Keyed[float]):
+class SortedSet(MemberCollection[float]):
     """Members with scores, and an index that orders them by score and then bytewise."""
 
     kind = b"zset"

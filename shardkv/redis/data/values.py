@@ -41,7 +41,7 @@ from shardkv.redis.data.structures import (
     Verb,
     check_bytes,
 )
-from shardkv.transactions import Written
+from shardkv.transactions import TxnWrite
 from shardkv.types import Append, Keep, Put
 from shardkv.util.text import shown
 
@@ -174,7 +174,7 @@ def _decode_collection(data: bytes) -> Value:
 
 def string_write(
     name: bytes, before: bytes | None, text: bytes, version: int | None, ttl: float | Keep | None
-) -> Written:
+) -> TxnWrite:
     """Return the write that replaces `before` with a string if the key has this version.
 
     Args:
@@ -193,7 +193,7 @@ def string_write(
 
 def inline_write(
     name: bytes, before: bytes | None, value: Value, version: int | None, ttl: float | Keep | None
-) -> Written | None:
+) -> TxnWrite | None:
     """Return a write that appends a small value's effects or compacts it, as `string_write` does.
 
     The choice is reevaluated only when the value has grown enough to affect it, or has lost half of

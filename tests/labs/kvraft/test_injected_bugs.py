@@ -28,7 +28,7 @@ from raft.disk.state_snapshots import Capture
 from raft.errors import RaftError
 from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
-from raft.host.sessions import SessionTable, Verdict
+from raft.host.sessions import SequenceCheck, SessionTable
 from shardkv.errors import ShardKVError
 from shardkv.statemachine import execution
 from shardkv.statemachine.store_machine import StoreMachine
@@ -45,7 +45,7 @@ FAILURES = (
 
 
 def do_again_what_is_repeated(patch: Patch) -> None:
-    patch.setattr(SessionTable, "check", lambda *_: Verdict.FRESH)
+    patch.setattr(SessionTable, "check", lambda *_: SequenceCheck.FRESH)
     patch.setattr(SessionTable, "record", lambda *_: None)
 
 

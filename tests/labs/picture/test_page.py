@@ -23,7 +23,7 @@ def makers() -> dict[str, MakeRaft]:
     return {"ours": Raft.make, "somebody else's": compact}
 
 
-def played(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
+def run_raft(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
     """Run with crashes, partitions and message loss. Return everything that the seed determines."""
     told: list[object] = []
 
@@ -60,8 +60,8 @@ def played(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
 def test_recording_does_not_change_the_run(whose: str) -> None:
     recorder = Recorder()
 
-    plain = played(makers()[whose], None)
-    drawn = played(makers()[whose], recorder)
+    plain = run_raft(makers()[whose], None)
+    drawn = run_raft(makers()[whose], recorder)
 
     assert drawn == plain
     (group,) = recorder.document(ABOUT, [])["groups"]

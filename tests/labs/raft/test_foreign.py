@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from random import Random
 from typing import Any
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork, LabServer
 from labrpc.sim.loop import run
@@ -45,7 +45,7 @@ def test_saves_of_a_killed_server_are_discarded() -> None:
         return made[-1]
 
     async def main() -> None:
-        maker, chance = ForeignMaker(make), Chance("1")
+        maker, chance = ForeignMaker(make), RngStreams("1")
         queue: asyncio.Queue[Any] = asyncio.Queue(1)
         for me in (0, 1, 0):
             drive = SimDrive(chance.rng("drive"))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from raft.disk.data_store import ReplicaData
 from raft.disk.leveldb import LevelDB
-from raft.host.sessions import Recorded, SessionTable, Verdict, digest
+from raft.host.sessions import RecordedResult, SequenceCheck, SessionTable, digest
 from raft.types import EntryId, GroupId, Index, Membership, Term
 
 GROUP = GroupId(1)
@@ -26,7 +26,7 @@ class Command:
 def apply(data: ReplicaData, table: SessionTable, seq: int) -> None:
     """Apply an entry with one command, committing its effect and session in one batch."""
     rows = data.overlay()
-    assert table.check(rows, 1, seq, max(1, seq - 4), Command(seq)) is Verdict.FRESH
+    assert table.check(rows, 1, seq, max(1, seq - 4), Command(seq)) is SequenceCheck.FRESH
     rows.put(b"last", b"%d" % seq)
     table.record(rows, 1, seq, max(1, seq - 4), Command(seq), b"answer %d" % seq)
     data.commit(rows.writes(), EntryId(Index(seq + 1), Term(1)), None)
@@ -61,9 +61,9 @@ def test_session_rows_persist_atomically_with_command_effects(tmp_path: Path) ->
         data, table = ReplicaData(disk, GROUP), SessionTable(b"t")
         last = data.applied.index - 1
         assert data.get(b"last") == b"%d" % last and 19 <= last < 40
-        assert table.check(data, 1, last, 1, Command(last)) == Recorded(b"answer %d" % last)
-        assert table.check(data, 1, last, 1, Command(0)) is Verdict.REUSED
-        assert table.check(data, 1, last + 1, 1, Command(0)) is Verdict.FRESH
+        assert table.check(data, 1, last, 1, Command(last)) == RecordedResult(b"answer %d" % last)
+        assert table.check(data, 1, last, 1, Command(0)) is SequenceCheck.REUSED
+        assert table.check(data, 1, last + 1, 1, Command(0)) is SequenceCheck.FRESH
         await disk.close()
 
     asyncio.run(live())

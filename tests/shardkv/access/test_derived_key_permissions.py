@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 
 from shardkv.access.operations import authorize_operation
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.protocol import commands as c
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, record_key
 from shardkv.protocol.internal_keys import PUBSUB_PREFIX
@@ -63,12 +63,12 @@ def commands_that_change(key, value):
     numbers = 0, 1, 1, 1
     for op, version, ttl in product(c.Op, (None, 0, 7), (None, 0, 5000)):
         write, form = c.BatchWrite(op, key, value, version, ttl), (op.name, version, ttl)
-        yield (*form, "transaction"), c.Commit(*numbers, (c.Part(0, (), (write,)),))
+        yield (*form, "transaction"), c.Commit(*numbers, (c.Participant(0, (), (write,)),))
         yield (*form, "transaction"), c.Prepare(*numbers, c.TransactionId(1, 1, 1), 1, (), (write,))
         if ttl is None:
             yield (*form, "batch"), c.Batch(*numbers, (write,))
             yield (*form, "single"), c.Mutation(op, *numbers, key, value, version)
-    yield ("add",), c.Commit(*numbers, (c.Part(0, (), (c.Addition(key, 1, 0, 5000),)),))
+    yield ("add",), c.Commit(*numbers, (c.Participant(0, (), (c.Addition(key, 1, 0, 5000),)),))
     for each in (value, None):
         yield ("hinted",), c.HintedWrite(*numbers, key, each, None, c.NO_STAMP)
     yield ("delete range",), c.DeleteRange(*numbers, key, b"", None, 1)
@@ -80,7 +80,7 @@ def commands_that_change(key, value):
 def is_authorized(one, command):
     try:
         authorize_operation(one.permissions, Proposal(b"", command))
-    except NotAllowed:
+    except PermissionDenied:
         return False
     return True
 

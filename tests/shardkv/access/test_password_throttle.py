@@ -14,7 +14,7 @@ from shardkv.access.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.access.table import UserIndex
 from shardkv.access.tokens import Credential
 from shardkv.client.clerk import Clerk
-from shardkv.errors import Overloaded, WrongLogin
+from shardkv.errors import InvalidCredentials, Overloaded
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.protocol.access import Identity
@@ -54,7 +54,7 @@ class Server:
         login = self._logins.verify_login if self._kind == "node" else self.accounts.login
         try:
             await login(name, password, "10.0.0.7")
-        except (WrongLogin, Overloaded) as error:
+        except (InvalidCredentials, Overloaded) as error:
             return type(error).__name__
         return "ok"
 
@@ -90,57 +90,60 @@ Play = Callable[[Callable[[Server], Awaitable[None]]], None]
 def play(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Play:
     monkeypatch.setattr("shardkv.access.tokens.derive_credential", quick_hash)
 
-    async def main(story: Callable[[Server], Awaitable[None]]) -> None:
+    async def main(scenario: Callable[[Server], Awaitable[None]]) -> None:
         server = Server(request.param)
-        await story(server)
+        await scenario(server)
         await server.accounts.close()
 
-    return lambda story: run(main(story))
+    return lambda scenario: run(main(scenario))
 
 
 @pytest.mark.parametrize("stale", [[OLD], ["short"], [OLD, NEXT, "short"]])
 def test_repeating_wrong_passwords_locks_nobody_out(play: Play, stale: list[str]) -> None:
-    async def story(server: Server) -> None:
+    async def scenario(server: Server) -> None:
         for _ in range(5 * GUESSES_MAX):
             results = await asyncio.gather(*map(server.login, [*stale, *stale, NEW]))
-            assert results == ["WrongLogin"] * 2 * len(stale) + ["ok"]
+            assert results == ["InvalidCredentials"] * 2 * len(stale) + ["ok"]
         assert server.hashes == len({*stale, NEW} - {"short"})
 
-    play(story)
+    play(scenario)
 
 
 def test_a_password_change_applies_to_remembered_passwords(play: Play) -> None:
-    async def story(server: Server) -> None:
-        assert [await server.login(NEW), await server.login(NEXT)] == ["ok", "WrongLogin"]
+    async def scenario(server: Server) -> None:
+        assert [await server.login(NEW), await server.login(NEXT)] == ["ok", "InvalidCredentials"]
         server.set_password(NEXT)
         await asyncio.sleep(1.1)  # The gateway checks its open accounts once a second.
         for _ in range(2 * GUESSES_MAX):
-            assert [await server.login(NEW), await server.login(NEXT)] == ["WrongLogin", "ok"]
+            assert [await server.login(NEW), await server.login(NEXT)] == [
+                "InvalidCredentials",
+                "ok",
+            ]
 
-    play(story)
+    play(scenario)
 
 
 def test_correct_logins_do_not_earn_more_guesses(play: Play) -> None:
-    async def story(server: Server) -> None:
+    async def scenario(server: Server) -> None:
         results = []
         for number in range(3 * GUESSES_MAX):
             await server.login(NEW)
             results.append(await server.login(f"{OLD} {number}"))
-        assert results.count("WrongLogin") == GUESSES_MAX
+        assert results.count("InvalidCredentials") == GUESSES_MAX
         assert {await server.login(each) for each in (NEW, f"{OLD} 0")} == {"TooManyLogins"}
 
-    play(story)
+    play(scenario)
 
 
 def test_a_full_queue_does_not_make_guesses_free(play: Play) -> None:
-    async def story(server: Server) -> None:
+    async def scenario(server: Server) -> None:
         assert await server.login(NEW) == "ok"
         flood = [server.login(OLD, f"user{number}") for number in range(WAITING_MAX + 1)]
         guesses = [server.login(f"{OLD} {number}") for number in range(GUESSES_MAX)]
         results = await asyncio.gather(*flood, *guesses, server.login(NEW))
         assert results[len(flood) :] == ["Overloaded"] * GUESSES_MAX + ["TooManyLogins"]
 
-    play(story)
+    play(scenario)
 
 
 def test_a_flood_of_names_neither_grows_memory_nor_lifts_the_throttle(
@@ -149,7 +152,7 @@ def test_a_flood_of_names_neither_grows_memory_nor_lifts_the_throttle(
     for limit in ("SOURCES_MAX", "COUNTED_MAX", "CACHED_MAX"):
         monkeypatch.setattr(passwords, limit, 8)
 
-    async def story(server: Server) -> None:
+    async def scenario(server: Server) -> None:
         for number in range(GUESSES_MAX):
             await server.login(f"{OLD} {number}")
         for number in range(100):
@@ -158,15 +161,15 @@ def test_a_flood_of_names_neither_grows_memory_nor_lifts_the_throttle(
         checker = server.checker
         assert len(checker._guesses) == len(checker._counted) == len(checker._unconfirmed) == 8
 
-    play(story)
+    play(scenario)
 
 
 def test_no_password_is_retained_in_plain_text(play: Play) -> None:
-    async def story(server: Server) -> None:
+    async def scenario(server: Server) -> None:
         for password, name in ((NEW, "ops"), (OLD, "ops"), ("ops", NEXT)):
             await server.login(password, name)
         retained = repr((vars(server.checker), vars(server.checker._guesses)))
         assert "10.0.0.7" in retained
         assert not [password for password in (OLD, NEW, NEXT) if password in retained]
 
-    play(story)
+    play(scenario)

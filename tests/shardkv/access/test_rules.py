@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.access.rules import AccessRule, check_access, denial_error
 from shardkv.access.table import ANYBODY, User
-from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
+from shardkv.errors import PermissionDenied, ShardKVError, Unauthenticated
 from shardkv.http.routes import ROUTES
 
 ANONYMOUS = User(ANYBODY)
@@ -21,12 +21,17 @@ OPS = User("ops", is_operator=True)
     ("rule", "refused"),
     [
         (AccessRule.OPEN, {}),
-        (AccessRule.USER, {ANONYMOUS: NotLoggedIn}),
-        (AccessRule.KEYS, {ANONYMOUS: NotLoggedIn}),
+        (AccessRule.USER, {ANONYMOUS: Unauthenticated}),
+        (AccessRule.KEYS, {ANONYMOUS: Unauthenticated}),
         *(
             (
                 rule,
-                {ANONYMOUS: NotLoggedIn, GUEST: NotLoggedIn, WATCHER: NotAllowed, WEB: NotAllowed},
+                {
+                    ANONYMOUS: Unauthenticated,
+                    GUEST: Unauthenticated,
+                    WATCHER: PermissionDenied,
+                    WEB: PermissionDenied,
+                },
             )
             for rule in (AccessRule.OPERATE, None)
         ),
@@ -40,7 +45,7 @@ def test_access_rules_allow_and_deny_each_role(
     for user in (ANONYMOUS, GUEST, WATCHER, WEB, OPS):
         try:
             check_access(rule, user)
-        except NotAllowed as error:
+        except PermissionDenied as error:
             found[user] = type(error)
 
     assert found == refused
@@ -51,7 +56,7 @@ def test_denial_message_depends_only_on_the_request() -> None:
         r"user web may not write 'billing/7\n'; run `shardkv whoami` to see the user's permissions"
     )
     assert len(str(denial_error("web", "write", b"k" * 4096))) < 160
-    assert type(denial_error(ANYBODY, "read", b"k")) is NotLoggedIn
+    assert type(denial_error(ANYBODY, "read", b"k")) is Unauthenticated
 
 
 def test_security_docs_match_route_access_rules() -> None:

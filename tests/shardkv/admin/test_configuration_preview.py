@@ -12,7 +12,7 @@ from shardctrler.errors import ChangeRefused
 from shardctrler.types import NodeAddresses, ShardId
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
-    TooFewCopies,
+    TooFewReplicas,
     few_shards_warning,
     join_groups,
     preview_config,
@@ -71,7 +71,7 @@ def test_preview_rejects_what_the_controller_rejects(
 def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]) -> None:
     """A plain `Join` would also even out groups 1 to 3. Groups 4 and 5 leave, to join again."""
 
-    async def story(cluster: SimCluster, _: Clerk, client: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, _: Clerk, client: ControllerClient) -> None:
         await client.leave([GroupId(4), GroupId(5)])
         for shard in (await client.newest()).config.shards_of(G3)[1:]:
             await client.move(shard, G1)
@@ -87,7 +87,7 @@ def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]
         assert (predicted.number, predicted.shards) == (actual.number, actual.shards)
         assert {to for _, to in shard_moves(before.config, actual)} == set(gids)
 
-    play(story, "preview", nodes=3, groups=5, replicas=3, nshards=15)
+    play(scenario, "preview", nodes=3, groups=5, replicas=3, nshards=15)
 
 
 def test_repeating_a_completed_join_or_leave_is_a_no_op(controller: Controller) -> None:
@@ -139,8 +139,8 @@ def test_join_rejects_under_replicated_group_unless_overridden(controller: Contr
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(f"{name}:1", f"{name}:2")))
     view = controller.machine.view
 
-    with pytest.raises(TooFewCopies, match=r"1 replica, losing that disk .* pass --few-copies"):
+    with pytest.raises(TooFewReplicas, match=r"1 replica, losing that disk .* pass --few-copies"):
         preview_join(view, [GroupSpec(3, ("s9",))])
-    with pytest.raises(TooFewCopies, match="2 replicas"):
+    with pytest.raises(TooFewReplicas, match="2 replicas"):
         preview_join(view, [GroupSpec(3, ("s9", "s8"))])
     assert preview_join(view, [GroupSpec(3, ("s9",))], few_copies=True).groups[0].gid == G3

@@ -13,7 +13,7 @@ from shardkv.admin.replica_moves import (
     BeginChange,
     MemberChange,
     MoveLeader,
-    Refuse,
+    RejectChange,
     ReplicaMoveStep,
     describe_change,
     describe_transfer,
@@ -91,7 +91,7 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         pytest.param(seen("1:n1 3:n3 4:n7"), Complete(), id="it was done before"),
         pytest.param(
             seen(learners=members("4:n4"), promote=(4,)),
-            Refuse(
+            RejectChange(
                 "another membership change of group 1 is in progress (adding n4); retry when it "
                 "has finished",
                 busy=True,
@@ -100,12 +100,12 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         ),
         pytest.param(
             seen("1:n1 3:n3 4:n4"),
-            Refuse("n2 has no replica of group 1 to replace"),
+            RejectChange("n2 has no replica of group 1 to replace"),
             id="somebody else has replaced it",
         ),
         pytest.param(
             seen("1:n1 2:n2 3:n7"),
-            Refuse("n7 already holds a replica of group 1; choose another node"),
+            RejectChange("n7 already holds a replica of group 1; choose another node"),
             id="one node cannot stand for two",
         ),
         pytest.param(
@@ -130,7 +130,7 @@ def test_add_waits_for_pending_change_that_includes_its_node() -> None:
         "n2 is catching up in group 1: 5 of 9 entries"
     )
     other = next_step(MemberChange(1, ("n4",)), looks)
-    assert isinstance(other, Refuse)
+    assert isinstance(other, RejectChange)
     assert other.busy
 
 
@@ -181,7 +181,7 @@ def test_add_waits_for_pending_change_that_includes_its_node() -> None:
 def test_invalid_member_change_is_refused(
     change: MemberChange, looks: Statuses, reason: str
 ) -> None:
-    assert next_step(change, looks) == Refuse(reason)
+    assert next_step(change, looks) == RejectChange(reason)
 
 
 def test_few_copies_flag_allows_removing_a_voter() -> None:
@@ -198,7 +198,9 @@ def test_superseded_replica_on_target_node_must_be_retired() -> None:
 
     step = next_step(REPLACE, looks)
 
-    assert isinstance(step, Refuse) and "`shardkv ctl retire 1 n7 --cluster ID`" in step.reason
+    assert (
+        isinstance(step, RejectChange) and "`shardkv ctl retire 1 n7 --cluster ID`" in step.reason
+    )
 
 
 def test_stopped_or_lost_replica_does_not_count_as_alive() -> None:
@@ -207,7 +209,7 @@ def test_stopped_or_lost_replica_does_not_count_as_alive() -> None:
 
     for looks in (stopped, lost):
         step = next_step(MemberChange(1, (), ("n2",)), looks)
-        assert isinstance(step, Refuse) and "would leave 1 of 2 voters alive" in step.reason
+        assert isinstance(step, RejectChange) and "would leave 1 of 2 voters alive" in step.reason
 
 
 def test_removing_a_learner_aborts_its_member_change() -> None:
@@ -231,13 +233,13 @@ def test_learner_without_pending_promotion_is_removed_first() -> None:
         pytest.param(
             "n7",
             seen(),
-            Refuse("node n7 is not a voter of group 1; the voters are n1, n2, n3"),
+            RejectChange("node n7 is not a voter of group 1; the voters are n1, n2, n3"),
             id="no voter",
         ),
         pytest.param(
             "n3",
             seen(dead="n3"),
-            Refuse("node n3 is not running its replica of group 1"),
+            RejectChange("node n3 is not running its replica of group 1"),
             id="dead",
         ),
         pytest.param(
@@ -307,7 +309,7 @@ def observed(looks: Statuses, **states: NodeState) -> Observation:
 
 def evacuation(
     name: str, looks: Statuses, **states: NodeState
-) -> tuple[MemberChange, ...] | Refuse:
+) -> tuple[MemberChange, ...] | RejectChange:
     return planned_moves([name], observed(looks, **states))
 
 
@@ -349,7 +351,7 @@ def test_drain_is_refused_without_an_eligible_target() -> None:
         observed(seen(dead="n4 n7"))._replace(dead=("n4", "n7")),
         observed(seen(), n4=NodeState.VACATED)._replace(full=("n7",)),
     ):
-        assert isinstance(planned_moves(["n2"], cluster), Refuse)
+        assert isinstance(planned_moves(["n2"], cluster), RejectChange)
 
 
 def test_a_drain_is_not_complete_while_a_group_of_its_node_is_silent() -> None:
@@ -469,7 +471,7 @@ def test_only_one_of_two_conflicting_replacements_completes(seed: int) -> None:
     for _ in count():
         for wish in wishes:
             step = next_step(wish, world.seen())
-            if isinstance(step, Complete) or (isinstance(step, Refuse) and not step.busy):
+            if isinstance(step, Complete) or (isinstance(step, RejectChange) and not step.busy):
                 ended[wish] = step
             elif wish not in ended:
                 world.obey(step)
@@ -520,4 +522,4 @@ def test_a_lost_voter_is_not_replaced_without_a_majority() -> None:
     refused = next_step(
         RENEW, seen("1:n1 2:n2 3:n3 4:n4 5:n7", dead="n3 n4 n7") | {"n2": node("n2")}
     )
-    assert isinstance(refused, Refuse)
+    assert isinstance(refused, RejectChange)

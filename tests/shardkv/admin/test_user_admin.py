@@ -14,7 +14,7 @@ from shardkv.access.table import ANYBODY, OPEN, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users
 from shardkv.admin.users import NodeResponse, UserAdmin, UserPermissions, check_nodes
-from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
+from shardkv.errors import InvalidArgument, InvalidCredentials, ShardKVError
 from shardkv.protocol import access, admin
 from shardkv.protocol.access import AccessStatus
 from tests.support.controllers import ControllerWorld
@@ -23,7 +23,7 @@ from tests.support.users import OPS, TABLE, WRITER, secret
 SAME, OTHER, NONE = (AccessStatus(0, 0, mark, 0) for mark in (b"same", b"other", b""))
 CERTIFIED = AccessStatus(0, 0, b"", 1)
 OLDER = Refused("UNIMPLEMENTED", "no such method")
-SHUT_OUT = to_rpc_refusal(WrongLogin(), 2)
+SHUT_OUT = to_rpc_refusal(InvalidCredentials(), 2)
 
 
 class Cluster(ControllerWorld):

@@ -12,7 +12,7 @@ from shardkv.backup.history.catalog import NoSuchPoint, Series
 from shardkv.backup.history.segments import SegmentName
 from shardkv.backup.history.targets import put
 from shardkv.backup.history.times import format_time
-from shardkv.backup.manifest import BackupNewer
+from shardkv.backup.manifest import UnknownBackupFormat
 from shardkv.backup.rows import BackupDamaged
 from simulator.node import CLUSTER
 from tests.support.backup_runs import quiet_cluster
@@ -164,7 +164,7 @@ def test_a_newer_format_is_reported_as_such(history: History) -> None:
     path = history.directory / day(history, 1).name / "00000001-noted.segment"
     path.write_bytes(path.read_bytes().replace(b"segment 1 ", b"segment 2 ", 1))
 
-    with pytest.raises(BackupNewer, match="format 2"):
+    with pytest.raises(UnknownBackupFormat, match="format 2"):
         extract_at(history, EPOCH + DAY + 100)
 
 

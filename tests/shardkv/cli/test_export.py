@@ -18,7 +18,7 @@ from shardkv.cli.main import run
 from shardkv.errors import DiskFull
 from shardkv.interchange.native import BadExport, ExportRow, read_export
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 
 ODD = [
@@ -31,7 +31,7 @@ ODD = [
 def write(directory: Path, rows: list[tuple[bytes, bytes]]) -> Path:
     with ExportWriter(directory, b"") as writer:
         for key, value in rows:
-            writer.add(Listed(key, Version(1), value))
+            writer.add(ListEntry(key, Version(1), value))
     return directory / NAME
 
 
@@ -213,7 +213,7 @@ def test_concurrently_created_file_is_not_overwritten(tmp_path: Path) -> None:
 
 def test_an_export_that_fails_leaves_nothing_behind(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError), ExportWriter(tmp_path / "out", b"") as writer:
-        writer.add(Listed(b"a", Version(1), b"1"))
+        writer.add(ListEntry(b"a", Version(1), b"1"))
         raise RuntimeError("the cluster went away")
 
     assert list(tmp_path.iterdir()) == []
@@ -227,7 +227,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path) -> None:
         os.dup2(full, writer._out._file.fileno())
         os.close(full)
         for number in range(3000):
-            writer.add(Listed(b"key %d" % number, Version(1), bytes(1000)))
+            writer.add(ListEntry(b"key %d" % number, Version(1), bytes(1000)))
 
     assert list(tmp_path.iterdir()) == []
 

@@ -5,14 +5,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.client.import_export import with_ttls
 from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow
 from shardkv.protocol.kv import KV_3
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from simulator.cluster import SimCluster
 
 
@@ -37,7 +37,7 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
             await kv.put("gone", "old", ttl=60)
             await kv.put("rewritten", "old", ttl=60)
 
-            async def listed() -> AsyncIterator[Listed]:
+            async def listed() -> AsyncIterator[ListEntry]:
                 async for row in kv._internals.list_for_export(b""):
                     yield row
                 await kv.delete("gone")
@@ -52,7 +52,7 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
 @pytest.mark.parametrize("old_nodes", [False, True])
 def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: bool) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("marks"), nodes=3, groups=2, nshards=4)
+        cluster = SimCluster(RngStreams("marks"), nodes=3, groups=2, nshards=4)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(gid) for gid in cluster.gids])
@@ -93,7 +93,7 @@ def test_export_from_a_cluster_without_ttl_support_reports_no_ttls() -> None:
     """The old nodes do not support the TTL requests, but the export must still work."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("old"), nodes=3, groups=1, nshards=4)
+        cluster = SimCluster(RngStreams("old"), nodes=3, groups=1, nshards=4)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(GroupId(1))])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from shardkv.cli.fenced_by_env import FencedClerk, fenced_clerk, lock_variable_value
 from shardkv.cli.files import files
 from shardkv.cli.main import COMMANDS
@@ -88,7 +88,7 @@ async def test_the_largest_put_is_fenced(tag):
 
 @in_virtual_time
 async def test_a_full_value_waits_for_feature_level_7():
-    cluster = SimCluster(Chance("older"), nodes=3, groups=1, nshards=2)
+    cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)
     await cluster.start()
     upgrade = run_as_older(cluster.nodes["n2"], 6)
     kv, _ = await cluster.join_all()

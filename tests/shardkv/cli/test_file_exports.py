@@ -10,7 +10,7 @@ from shardkv.cli.export_command import NAME, ExportWriter, _add_file
 from shardkv.cli.import_command import put_files, put_rows
 from shardkv.interchange.native import BadExport, FilePart, read_export
 from shardkv.node.embedded import open_store
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 
 LONG = os.urandom(1_300_000)
@@ -54,7 +54,7 @@ async def _there_and_back(tmp_path: Path) -> None:
 
 def test_out_of_order_file_parts_are_rejected(tmp_path: Path) -> None:
     first, second = FilePart(b"f", 10, b"12345", 0), FilePart(b"f", 10, b"67890", 5)
-    plain = Listed(b"k", Version(1), b"v")
+    plain = ListEntry(b"k", Version(1), b"v")
     wrong = ([second], [first, first], [first, plain], [first, second._replace(key=b"g")])
     for number, rows in enumerate([[first, second, plain], *wrong]):
         with ExportWriter(tmp_path / str(number), b"") as writer:

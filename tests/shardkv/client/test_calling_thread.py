@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import blocking_pool
 from labrpc.grpc.blocking import RECHECK_SECONDS
-from labrpc.grpc.direct_port import Offer
+from labrpc.grpc.direct_port import DirectOffer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
@@ -525,8 +525,8 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
         patch.setattr(world.kv._wrapped._internals.engine._links[1], "_attempt_timeout", 60.0)
         patch.setattr(leader_link, "CALL_SECONDS", 60.0)
-        offers: list[Offer] = []  # like a hung node, this one does not close its sockets
-        patch.setattr(Offer, "close", lambda offer: offers.append(offer))
+        offers: list[DirectOffer] = []  # like a hung node, this one does not close its sockets
+        patch.setattr(DirectOffer, "close", lambda offer: offers.append(offer))
         writing = thread.submit(world.kv.put, "k", "v", timeout=20)
         sent.wait()
         loop = world.kv._wrapped._loop

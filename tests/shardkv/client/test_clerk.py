@@ -22,10 +22,10 @@ from shardkv.errors import (
     InvalidArgument,
     KeyEmpty,
     KeyTooLong,
-    NamesFull,
     NotOneShard,
     OutcomeUnknown,
     Overloaded,
+    TooManyIdempotencyKeys,
     Unavailable,
     ValueTooLong,
     VersionMismatch,
@@ -69,7 +69,7 @@ def mutations(frames: list[tuple[str, Frame]]) -> list[Mutation]:
 
 
 def test_put_append_delete_and_get_round_trip() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> list[object]:
+    async def scenario(store: FakeStore, clerk: Clerk) -> list[object]:
         return [
             await clerk.get(KEY),
             await clerk.get_row(KEY),
@@ -82,22 +82,22 @@ def test_put_append_delete_and_get_round_trip() -> None:
             await clerk.get(KEY),
         ]
 
-    assert with_clerk(story) == [None, ABSENT, 1, 2, Row(b"ab", Version(2)), None, None, 3, b""]
+    assert with_clerk(scenario) == [None, ABSENT, 1, 2, Row(b"ab", Version(2)), None, None, 3, b""]
 
 
 def test_text_is_utf8_and_two_normal_forms_are_two_keys() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put("\u00e9", "composed")
         await clerk.put("e\u0301", bytearray(b"decomposed"))
 
         assert await clerk.get(b"\xc3\xa9") == b"composed"
         assert await clerk.get("e\u0301".encode()) == b"decomposed"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_conditional_put_mismatch_reports_current_version() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert await clerk.put(KEY, b"a", if_version=0) == 1
         with pytest.raises(VersionMismatch) as caught:
             await clerk.put(KEY, b"b", if_version=0)
@@ -105,7 +105,7 @@ def test_conditional_put_mismatch_reports_current_version() -> None:
         assert caught.value.version == 1
         assert store.value(KEY) == b"a"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize(
@@ -138,17 +138,17 @@ def test_conditional_put_mismatch_reports_current_version() -> None:
 def test_invalid_operation_is_rejected_before_sending(
     call: Callable[[Clerk], Awaitable[object]], error: type[Exception]
 ) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(error):
             await call(clerk)
 
         assert store.frames == [] and store.queries == 0
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_key_and_value_of_the_largest_size_are_stored() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         key, value = b"k" * KEY_BYTES_MAX, b"v" * VALUE_BYTES_MAX
 
         await clerk.put(key, value)
@@ -157,7 +157,7 @@ def test_key_and_value_of_the_largest_size_are_stored() -> None:
         with pytest.raises(ValueTooLong):
             await clerk.append(key, b"v")
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # Batches
@@ -166,7 +166,7 @@ L, R, LOG = "{pair}left", "{pair}right", "{pair}log"
 
 
 def test_batch_returns_version_of_each_key() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         batch = [
             Put(L, "1"),
             Put(R, b"1"),
@@ -183,7 +183,7 @@ def test_batch_returns_version_of_each_key() -> None:
             "the count includes opening the session"
         )
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_batch_returns_version_of_each_key() -> None:
 def test_a_batch_that_breaks_a_limit_is_never_sent(
     batch: Any, error: type[InvalidArgument], at: int | None, says: str
 ) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(error, match=says) as caught:
             await clerk.batch(batch)
 
@@ -216,11 +216,11 @@ def test_a_batch_that_breaks_a_limit_is_never_sent(
         assert (f"operation {at} of the batch" in str(caught.value)) == (at is not None)
         assert store.frames == []
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         keys = [f"key {number}" for number in range(20)]
         shards = [store.routing(key.encode()) for key in keys]
         other = next(at for at, shard in enumerate(shards) if shard != shards[0])
@@ -234,11 +234,11 @@ def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
         done = await clerk.batch(one)
         assert done == list(range(1, len(one) + 1)), "keys in the same shard need no tag"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_batch_error_identifies_the_failed_operation() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.batch([Put(L, "1"), Put(R, b"v" * VALUE_BYTES_MAX)][:1])
         await clerk.put(R, b"v" * VALUE_BYTES_MAX)
 
@@ -251,12 +251,12 @@ def test_batch_error_identifies_the_failed_operation() -> None:
         assert (two.value.operation, two.value.length) == (1, VALUE_BYTES_MAX + 1)
         assert (store.value(L.encode()), store.value(LOG.encode())) == (b"1", None)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("fate", list(Fate))
 def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(L, "")
         store.frames.clear()
         store.fates.append(fate)
@@ -272,7 +272,7 @@ def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
         assert {(batch.session, batch.seq) for batch in sent} == {(1, 2)}
         assert (store.value(L.encode()), store.value(R.encode())) == (b"x", b"x")
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -280,7 +280,7 @@ def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
     """Even across shard migrations, both keys must contain every batch, in the same order."""
     chance = Random(f"batches {seed}")
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend(chance.choice([None, None, *Fate]) for _ in range(60))
 
         async def one(client: int) -> None:
@@ -295,7 +295,7 @@ def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
         words = (left or b"").split()
         assert len(words) == len(set(words)) == 90
 
-    with_clerk(story, timeout=300.0)
+    with_clerk(scenario, timeout=300.0)
 
 
 async def moving(store: FakeStore, chance: Random) -> None:
@@ -307,7 +307,7 @@ async def moving(store: FakeStore, chance: Random) -> None:
 
 
 def test_timed_out_batch_is_outcome_unknown_only_if_sent() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(L, "")
         store.fates.append(Fate.REQUEST_LOST)
         with pytest.raises(OutcomeUnknown):
@@ -317,14 +317,14 @@ def test_timed_out_batch_is_outcome_unknown_only_if_sent() -> None:
         with pytest.raises(Unavailable):
             await clerk.batch([Put(L, "1"), Put(R, "1")], timeout=0.3)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # How it sends
 
 
 def test_concurrent_operations_share_one_frame_per_group() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         keys = [b"key %d" % n for n in range(100)]
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys])
         store.frames.clear()
@@ -334,11 +334,11 @@ def test_concurrent_operations_share_one_frame_per_group() -> None:
         assert [frame.gid for _, frame in store.frames] == [1, 2]
         assert sum(len(frame.operations) for _, frame in store.frames) == 100
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_frames_respect_operation_and_byte_limits() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         small = [clerk.put(b"{tag}%d" % n, b"v") for n in range(1500)]
         large = [clerk.put(b"{tag}large %d" % n, b"v" * 700_000) for n in range(7)]
 
@@ -350,14 +350,14 @@ def test_frames_respect_operation_and_byte_limits() -> None:
             "two large values fit in a frame"
         )
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_reads_per_frame_shrink_while_replies_are_full() -> None:
     """The client must not resend all reads for every few that fit into a reply, and must batch them
     again once they all fit."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         keys = [b"{tag}%d" % n for n in range(48)]
         await asyncio.gather(*[clerk.put(key, key) for key in keys])
         store.values_a_reply = 3
@@ -377,11 +377,11 @@ def test_reads_per_frame_shrink_while_replies_are_full() -> None:
             await asyncio.gather(*[clerk.get(key) for key in keys])
         assert len(store.frames) == 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_writes_beyond_the_session_window_open_more_sessions() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.gather(*[clerk.append(b"{tag}", b"%d " % n) for n in range(300)])
 
         sessions = {mutation.session for mutation in mutations(store.frames)}
@@ -390,13 +390,13 @@ def test_writes_beyond_the_session_window_open_more_sessions() -> None:
         assert value is not None
         assert sorted(map(int, value.split())) == list(range(300))
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_sessions, "SESSIONS_PER_SHARD_MAX", 1)
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         count = 3 * SESSION_WINDOW
         await asyncio.gather(*[clerk.append(KEY, b".") for _ in range(count)])
 
@@ -407,18 +407,18 @@ def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch
             "the shard rejects writes outside the window"
         )
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_a_session_is_opened_once_for_all_writes_that_wait() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.gather(*[clerk.put(b"{tag}%d" % n, b"v") for n in range(10)])
 
         assert {mutation.session for mutation in mutations(store.frames)} == {1}
         opened, written = store.frames
         assert (len(opened[1].operations), len(written[1].operations)) == (1, 10)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("fate", [Fate.REQUEST_LOST, Fate.REPLY_LOST, Fate.BUSY])
@@ -426,7 +426,7 @@ def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
     """Invariant L10 (simulation seed 950000061). Each retry adds an entry to the group's log, so
     endless retries could keep a group fully busy after an overload."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([fate] * 100)
         for _ in range(3):
             with pytest.raises(Unavailable):
@@ -440,11 +440,11 @@ def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
         store.fates.clear()
         assert await clerk.put(KEY, b"w") == 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_session_opened_for_cancelled_write_is_reused() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         given_up = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(HOP_SECONDS / 2)  # the OpenSession request is in flight
@@ -458,11 +458,11 @@ def test_session_opened_for_cancelled_write_is_reused() -> None:
         assert [mutation.session for mutation in mutations(store.frames)] == [1]
         assert len(store.frames) == frames + 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_write_error_names_session_limit_when_table_is_full() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
         for _ in range(SESSIONS_MAX):
@@ -474,11 +474,11 @@ def test_write_error_names_session_limit_when_table_is_full() -> None:
         group.apply(encode(ExpireSessions(shard, tuple((n, 0) for n in range(1, 9)))))
         assert await clerk.put(KEY, b"v", timeout=5.0) == 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_slow_frame_does_not_block_later_operations() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> float:
+    async def scenario(store: FakeStore, clerk: Clerk) -> float:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         slow = asyncio.ensure_future(clerk.get(KEY))
@@ -491,7 +491,7 @@ def test_slow_frame_does_not_block_later_operations() -> None:
         await slow
         return seconds
 
-    assert with_clerk(story) < 0.010
+    assert with_clerk(scenario) < 0.010
 
 
 def test_operation_over_in_flight_limit_raises_overloaded(
@@ -499,7 +499,7 @@ def test_operation_over_in_flight_limit_raises_overloaded(
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_MAX", 3)
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         three = [asyncio.ensure_future(clerk.get(KEY)) for _ in range(3)]
         await asyncio.sleep(0)
 
@@ -509,7 +509,7 @@ def test_operation_over_in_flight_limit_raises_overloaded(
         assert await asyncio.gather(*three) == [None] * 3
         assert await clerk.get(KEY) is None
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # Exactly once
@@ -517,7 +517,7 @@ def test_operation_over_in_flight_limit_raises_overloaded(
 
 @pytest.mark.parametrize("fate", list(Fate))
 def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.append(KEY, b"a")
         store.frames.clear()
         store.fates.append(fate)
@@ -528,14 +528,14 @@ def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
         assert {(m.session, m.seq) for m in repeated} == {(first.session, first.seq)}
         assert store.value(KEY) == b"ab"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
     chance = Random(seed)
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend(chance.choice([None, None, *Fate]) for _ in range(60))
 
         async def one(client: int) -> None:
@@ -551,14 +551,14 @@ def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
                 own = [word for word in words if word.startswith(b"%d-" % client)]
                 assert own == [b"%d-%d" % (client, number) for number in range(10)]
 
-    with_clerk(story, timeout=300.0)
+    with_clerk(scenario, timeout=300.0)
 
 
 def test_retry_returns_the_original_version_mismatch() -> None:
     """Invariant C5: the reply is lost and then the key changes, but the retry still reports the
     original version."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         other = Clerk(store, store, rng=Random("other"))  # type: ignore[arg-type]
         await clerk.put(KEY, b"a")
         store.fates.append(Fate.REPLY_LOST)
@@ -573,21 +573,21 @@ def test_retry_returns_the_original_version_mismatch() -> None:
         assert caught.value.version == 1
         await other.close()
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_session_floor_advances_with_acknowledged_writes() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         for _ in range(3):
             await clerk.put(KEY, b"v")
 
         assert [(m.seq, m.floor) for m in mutations(store.frames)] == [(1, 1), (2, 2), (3, 3)]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_cancelled_write_advances_the_session_floor() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         lost = asyncio.ensure_future(clerk.put(KEY, b"lost"))
@@ -600,18 +600,18 @@ def test_cancelled_write_advances_the_session_floor() -> None:
 
         assert [(m.seq, m.floor) for m in mutations(store.frames)] == [(1, 1), (2, 2), (3, 3)]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_a_session_idle_for_long_is_not_used_again() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         await asyncio.sleep(IDLE_SECONDS_MAX + 1)
         await clerk.put(KEY, b"w")
 
         assert [(m.session, m.seq) for m in mutations(store.frames)] == [(1, 1), (2, 1)]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize(("fate", "known"), [(None, True), (Fate.REQUEST_LOST, False)])
@@ -622,7 +622,7 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
     """If every frame that carried the write was answered, it was not applied and can be resent in a
     new session. If a frame was lost, it may have been applied, so the outcome is unknown."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
@@ -640,14 +640,14 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
                 await clerk.append(KEY, b"w")
             assert store.value(KEY) == b"v"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # Finding the leader, the group and the shard
 
 
 def test_a_redirection_is_followed_at_once_and_remembered() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> float:
+    async def scenario(store: FakeStore, clerk: Clerk) -> float:
         for group in store.groups.values():
             group.leader = group.members[2]
         await clerk.get(KEY)
@@ -658,11 +658,11 @@ def test_a_redirection_is_followed_at_once_and_remembered() -> None:
         assert [to[-1] for to, _ in store.frames] == ["c"]
         return asyncio.get_running_loop().time() - started
 
-    assert with_clerk(story) == pytest.approx(0.002)
+    assert with_clerk(scenario) == pytest.approx(0.002)
 
 
 def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = ""
         asking = asyncio.ensure_future(clerk.put(KEY, b"v"))
@@ -675,11 +675,11 @@ def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
         assert asked == {"a", "b", "c"}
         assert len(store.frames) < 40, "the client must back off between attempts"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_redirect_to_dead_leader_does_not_trap_the_clerk() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = "dead"  # `serve` answers NO_SUCH_GROUP there
 
@@ -690,7 +690,7 @@ def test_redirect_to_dead_leader_does_not_trap_the_clerk() -> None:
 
         assert {to for to, _ in store.frames} >= {*group.members, "dead"}
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_redirect_loop_between_members_backs_off() -> None:
@@ -700,19 +700,19 @@ def test_redirect_loop_between_members_backs_off() -> None:
             other = b if to == a else a
             return Reply(Status.NOT_LEADER, 1, Leader(NodeId(f"n-{other}"), other))
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=2.0)
 
         assert 40 < len(store.frames) < 120, "three redirects, then a pause"
 
-    with_clerk(story, Mirrors())
+    with_clerk(scenario, Mirrors())
 
 
 def test_retried_write_goes_to_the_current_shard_owner() -> None:
     """The frame is lost while the shard migrates, and the group that it was sent to disappears."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.append(KEY, b"a")
         before = store.groups[store.config.shards[store.routing(KEY)]]
         store.fates.append(Fate.REQUEST_LOST)
@@ -726,13 +726,13 @@ def test_retried_write_goes_to_the_current_shard_owner() -> None:
 
         assert store.value(KEY) == b"ab"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_newer_configuration_clears_redirects() -> None:
     """The group that served a shard during its migration may be gone, so it is not asked again."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         shard = store.routing(KEY)
         source = store.groups[store.config.shards[shard]]
         await clerk.append(KEY, b"a")
@@ -748,11 +748,11 @@ def test_newer_configuration_clears_redirects() -> None:
 
         assert store.value(KEY) == b"abc"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_stale_configuration_is_ignored() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         old = View(store.config, Directory())
         store.configure([1] * 4)
@@ -762,11 +762,11 @@ def test_stale_configuration_is_ignored() -> None:
 
         assert clerk._internals.config == store.config
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_cached_leader_is_dropped_when_it_leaves_the_group() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.members = ("newcomer",)
@@ -779,11 +779,11 @@ def test_cached_leader_is_dropped_when_it_leaves_the_group() -> None:
 
         assert [to for to, _ in store.frames] == ["newcomer"]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_a_moved_shard_is_followed_with_its_sessions() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.append(KEY, b"a")
         owner = store.config.shards[store.routing(KEY)]
         store.configure([3 - owner] * 4)
@@ -794,11 +794,11 @@ def test_a_moved_shard_is_followed_with_its_sessions() -> None:
         assert [(m.session, m.seq) for m in mutations(store.frames)][-1] == (1, 2)
         assert store.queries == 2, "one at startup, and one for the newer configuration"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         keys = {store.routing(b"%d" % n): b"%d" % n for n in range(50)}
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys.values()])
         owners = list(store.config.shards)
@@ -820,14 +820,14 @@ def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
         assert store.value(keys.pop(moved)) == b"v-w"
         assert {store.value(key) for key in keys.values()} == {b"vw"}
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_write_does_not_wait_for_lost_migration_source() -> None:
     """The source was abandoned, but the destination does not know that yet. The client must keep
     retrying the owner until it serves the shard."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         owner = store.routing(KEY) % 2 + 1
         lost, heir = GroupId(owner), GroupId(3 - owner)
         assert store.config.shards[store.routing(KEY)] == lost
@@ -848,11 +848,11 @@ def test_write_does_not_wait_for_lost_migration_source() -> None:
         await asyncio.wait_for(waiting, 1.0)
         assert store.value(KEY) == b"v"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_write_to_unassigned_shard_waits_for_an_owner() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.configure([0] * 4)
         waiting = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(1.0)
@@ -863,7 +863,7 @@ def test_write_to_unassigned_shard_waits_for_an_owner() -> None:
 
         assert store.value(KEY) == b"v"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # How it ends
@@ -874,7 +874,7 @@ def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> No
     """Invariants C7 and C4: the deadline holds, and a definite error means that nothing was
     done."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
 
         with pytest.raises(Unavailable, match="nothing was done"):
@@ -883,13 +883,13 @@ def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> No
         assert timeout <= asyncio.get_running_loop().time() <= timeout + 0.06
         assert store.frames == []
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_expired_operations_are_freed_while_controller_is_down() -> None:
     """A node's internal client may get HTTP requests for hours before the controller is up."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
         for _ in range(40):
             puts = [clerk.put(KEY, bytes(1000), timeout=0.1) for _ in range(10)]
@@ -906,12 +906,12 @@ def test_expired_operations_are_freed_while_controller_is_down() -> None:
         store.controller_up = True
         assert await clerk.put(KEY, b"v") == 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("fate", [Fate.REPLY_LOST, Fate.UNKNOWN, Fate.INTERNAL, Fate.TOO_MANY])
 def test_unanswered_write_raises_outcome_unknown(fate: Fate) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
         started = asyncio.get_running_loop().time()
@@ -922,17 +922,19 @@ def test_unanswered_write_raises_outcome_unknown(fate: Fate) -> None:
         assert asyncio.get_running_loop().time() - started <= 2.56
         assert store.value(KEY) == b"vw"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
-@pytest.mark.parametrize(("fate", "error"), [(None, NamesFull), (Fate.REPLY_LOST, OutcomeUnknown)])
+@pytest.mark.parametrize(
+    ("fate", "error"), [(None, TooManyIdempotencyKeys), (Fate.REPLY_LOST, OutcomeUnknown)]
+)
 def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
     fate: Fate | None, error: type[Exception]
 ) -> None:
     """A lost request may still be applied later, once an expired idempotency key has freed a
     slot."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         for group in store.groups.values():
             group.machine.idempotency_keys_max = 0
@@ -943,12 +945,12 @@ def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
 
         assert store.value(KEY) == b"v"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("fate", [Fate.UNREACHABLE, Fate.BUSY, Fate.EXHAUSTED, Fate.NOT_APPLIED])
 def test_write_rejected_on_every_attempt_fails_definitely(fate: Fate) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
 
@@ -958,21 +960,21 @@ def test_write_rejected_on_every_attempt_fails_definitely(fate: Fate) -> None:
         store.fates.clear()
         assert store.value(KEY) == b"v"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_a_read_that_gets_no_answer_is_unavailable() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([Fate.REPLY_LOST] * 10)
 
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=2.0)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         sent = asyncio.ensure_future(clerk.put(KEY, b"w"))
@@ -989,13 +991,13 @@ def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
         with pytest.raises(Closed):
             await clerk.get(KEY)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_group_removed_just_before_send_does_not_break_the_clerk() -> None:
     """The group's members disappear between the decision to send a frame and the send itself."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
         asking = asyncio.ensure_future(clerk.append(KEY, b"w"))
@@ -1009,4 +1011,4 @@ def test_group_removed_just_before_send_does_not_break_the_clerk() -> None:
         link.set_members(store.groups[owner].members, 2)
         assert await clerk.get(KEY) in (b"v", b"vw")
 
-    with_clerk(story)
+    with_clerk(scenario)

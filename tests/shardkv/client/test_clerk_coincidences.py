@@ -26,7 +26,7 @@ from shardkv.client.engine.tracing import SpanTracer
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, FailureReason, Frame, Proposal
 from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
-from shardkv.protocol.reads import READ, Refusal
+from shardkv.protocol.reads import READ, ReadRejection
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from tests.shardkv.client.test_clerk_paths import KEY, Reading
 from tests.support.clerks import with_clerk
@@ -104,13 +104,13 @@ class FirstIsOld(Reading):
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if method == READ and to not in self.dead and not self.old:
             self.old = to
-            self.refusals[to] = Refusal(ReadTrouble.TOO_OLD, 4000)
+            self.refusals[to] = ReadRejection(ReadTrouble.TOO_OLD, 4000)
         return await super().call(to, method, body, timeout=timeout)
 
 
 @pytest.mark.parametrize("moves", [False, True])
 def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, FirstIsOld)
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
@@ -124,7 +124,7 @@ def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
         assert await read == b"v", "two of three members are fresh enough"
         assert store.old
 
-    with_clerk(story, FirstIsOld())
+    with_clerk(scenario, FirstIsOld())
 
 
 # Traces
@@ -166,7 +166,7 @@ def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
     """After timeouts, a frame carries only one read, so sending never reaches the expired reads
     further back in the queue."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Silent)
         await clerk.put(KEY, b"v")
         store.silent = True
@@ -180,7 +180,7 @@ def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
         await asyncio.gather(*patient)
         assert kept < 1_100, "10,000 reads have timed out"
 
-    with_clerk(story, Silent())
+    with_clerk(scenario, Silent())
 
 
 # Timers
@@ -192,7 +192,7 @@ def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
     postponed by that remainder each time, two links would keep the loop busy while no time
     passed."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Silent)
         loop = asyncio.get_running_loop()
         one = KEY
@@ -220,7 +220,7 @@ def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
         assert await asyncio.wait_for(asyncio.gather(*quick), 0.1) == [b"v"] * 2
         await asyncio.gather(*slow)
 
-    with_clerk(story, Silent())
+    with_clerk(scenario, Silent())
 
 
 # Full disks
@@ -239,7 +239,7 @@ class Full(FakeStore):
         writes = all(isinstance(operation, Proposal) for operation in frame.operations)
         if to == group.leader and writes and frame.gid in self.full:
             self.full.remove(frame.gid)
-            results = (FailureReason.NO_ROOM,) * len(frame.operations)
+            results = (FailureReason.DISK_FULL,) * len(frame.operations)
             return GroupReply(GroupStatus.ANSWERED, group.machine.config_number, None, results)
         return super().serve(to, frame, fate)
 
@@ -247,7 +247,7 @@ class Full(FakeStore):
 def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
     """The previous owner's full disk says nothing about the new owner's disk."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Full)
         await clerk.put(KEY, b"before")
         owner = store.config.shards[store.routing(KEY)]
@@ -266,4 +266,4 @@ def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
         await write
         assert (store.value(KEY), store.full) == (b"v", [])
 
-    with_clerk(story, Full())
+    with_clerk(scenario, Full())

@@ -44,15 +44,15 @@ from shardkv.protocol.kv import (
     Proposal,
     Reply,
     Result,
-    RowWithTtl,
     Status,
+    TtlRow,
     decode_frame,
     encode_reply,
 )
 from shardkv.protocol.reads import (
     READ,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read,
     encode_read_reply,
@@ -134,7 +134,7 @@ def test_token_passed_as_session_is_rejected_before_sending() -> None:
     """If the error surfaced only with the reply, the write would be applied, but every caller that
     shared the frame would be told that nothing was done."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         beside = asyncio.ensure_future(clerk.put(b"other", b"v"))
         for call in with_session(clerk, str(clerk.session())):
             with pytest.raises(InvalidArgument, match=r"session\(token\)"):
@@ -143,27 +143,27 @@ def test_token_passed_as_session_is_rejected_before_sending() -> None:
         await beside
         assert [write.key for write in writes(store.frames)] == [b"other"]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_session_of_another_cluster_is_rejected_before_sending() -> None:
     """Its stale reads would wait in vain for replicas to reach positions in other logs, and the
     positions recorded here would make it unusable with its own cluster."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         for call in with_session(clerk, ReadSession(b"another cluster.")):
             with pytest.raises(InvalidArgument, match="another cluster"):
                 await call()
 
         assert not store.frames
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
     """Otherwise the write would be applied while its caller got a RuntimeError from asyncio."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         calls: list[Callable[[], Coroutine[Any, Any, object]]] = [
             lambda: clerk.put(KEY, b"v"),
             lambda: clerk.get(KEY),
@@ -178,23 +178,23 @@ def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
 
         assert await clerk.get(KEY) is None
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # What a shard may answer
 
 
 def test_write_past_the_session_window_is_retried() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v", timeout=2.0)
 
         assert [write.seq for write in writes(store.frames)] == [1, 1]
 
-    with_clerk(story, Answering(once(Answer(Code.SEQUENCE_OVER_WINDOW))))
+    with_clerk(scenario, Answering(once(Answer(Code.SEQUENCE_OVER_WINDOW))))
 
 
 def test_bad_command_after_lost_reply_raises_outcome_unknown() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(InvalidArgument):
             await clerk.put(KEY, b"v")
 
@@ -202,11 +202,11 @@ def test_bad_command_after_lost_reply_raises_outcome_unknown() -> None:
         with pytest.raises(OutcomeUnknown):
             await clerk.put(b"other" + KEY, b"v")
 
-    with_clerk(story, Answering(always(Answer(Code.BAD_COMMAND))))
+    with_clerk(scenario, Answering(always(Answer(Code.BAD_COMMAND))))
 
 
 def test_write_retries_briefly_then_raises_disk_full() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
 
@@ -215,13 +215,13 @@ def test_write_retries_briefly_then_raises_disk_full() -> None:
 
         assert DISK_FULL_WAIT_SECONDS < loop.time() - began < DISK_FULL_WAIT_SECONDS + 1.0
 
-    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
+    with_clerk(scenario, Answering(always(FailureReason.DISK_FULL)))
 
 
 def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
     """One client serves all of a node's callers, and one of them writes to a full disk."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         loop = asyncio.get_running_loop()
         writing = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(0.1)
@@ -232,23 +232,23 @@ def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
         with pytest.raises(DiskFull):
             await writing
 
-    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
+    with_clerk(scenario, Answering(always(FailureReason.DISK_FULL)))
 
 
 def test_waiting_write_succeeds_when_disk_space_returns() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.wait_for(clerk.put(KEY, b"v"), 1.0)
 
-    with_clerk(story, Answering(once(FailureReason.NO_ROOM)))
+    with_clerk(scenario, Answering(once(FailureReason.DISK_FULL)))
 
 
 def test_disk_full_after_lost_reply_raises_outcome_unknown() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([None, Fate.REPLY_LOST])
         with pytest.raises(OutcomeUnknown):
             await clerk.put(KEY, b"v")
 
-    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
+    with_clerk(scenario, Answering(always(FailureReason.DISK_FULL)))
 
 
 def test_unknown_rpc_method_is_not_retried() -> None:
@@ -257,11 +257,11 @@ def test_unknown_rpc_method_is_not_retried() -> None:
             await asyncio.sleep(HOP_SECONDS)
             raise Refused("UNIMPLEMENTED", f"no such method: {method}")
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         with pytest.raises(InvalidArgument, match="no such method"):
             await asyncio.wait_for(clerk.get(KEY), 1.0)
 
-    with_clerk(story, Old())
+    with_clerk(scenario, Old())
 
 
 # What was given up
@@ -270,7 +270,7 @@ def test_unknown_rpc_method_is_not_retried() -> None:
 def test_write_abandoned_while_queued_is_never_sent() -> None:
     """The caller has been told that nothing was done."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = ""
@@ -284,11 +284,11 @@ def test_write_abandoned_while_queued_is_never_sent() -> None:
         assert [write.value for write in writes(store.frames[sent:])] == [b" and after"]
         assert store.value(KEY) == b"before and after"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_cancelled_write_is_left_out_of_retried_frame() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
         store.fates.extend([Fate.UNREACHABLE])
         first = asyncio.ensure_future(clerk.append(KEY, b"1"))
@@ -300,7 +300,7 @@ def test_cancelled_write_is_left_out_of_retried_frame() -> None:
 
         assert store.value(KEY) == b"before1"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 @pytest.mark.parametrize("which", [0, 1])
@@ -308,7 +308,7 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
     """Its sequence number already counts as acknowledged, and a node rejects any frame that
     contains such a number."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"before")
         both = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in range(2)]
         await asyncio.sleep(0)  # the writes are submitted
@@ -320,11 +320,11 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
         assert isinstance(told[which], Unavailable) and "nothing was done" in str(told[which])
         assert store.value(KEY) == b"before%d" % (1 - which)
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         for group in store.groups.values():
             group.leader = ""
@@ -339,21 +339,21 @@ def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
             group.leader = group.members[0]
         await patient
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_finished_operations_leave_no_deadline_entries() -> None:
     """Otherwise an hour's worth of entries would block the loop for minutes once the first is
     due."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         for _ in range(200):
             await clerk.get(KEY, timeout=600.0)
             await asyncio.sleep(0.05)
 
         assert len(clerk._operations._deadlines._ticks) <= 1
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
@@ -373,7 +373,7 @@ def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
 
     clerks: list[Clerk] = []
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         clerks.append(clerk)
         store.controller_up = False
         with pytest.raises(Unavailable):
@@ -382,7 +382,7 @@ def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
 
         assert await late[0] is None
 
-    with_clerk(story, Coming())
+    with_clerk(scenario, Coming())
 
 
 def test_previous_owner_is_not_contacted_during_an_election() -> None:
@@ -397,7 +397,7 @@ def test_previous_owner_is_not_contacted_during_an_election() -> None:
                 raise Unreachable("no connection")
             return await super().call(to, method, body, timeout=timeout)
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.configure([2] * 4)
         await clerk.put(KEY, b"v")
         group, loop = store.groups[GroupId(2)], asyncio.get_running_loop()
@@ -409,13 +409,13 @@ def test_previous_owner_is_not_contacted_during_an_election() -> None:
 
         assert loop.time() - began < 1.4
 
-    with_clerk(story, Gone())
+    with_clerk(scenario, Gone())
 
 
 def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
     """An unused sequence number would keep the session's floor from ever advancing."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         first, second = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in (1, 2)]
         await asyncio.sleep(HOP_SECONDS / 2)
@@ -427,11 +427,11 @@ def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
 
         assert [(write.seq, write.floor) for write in writes(store.frames)] == [(1, 1), (2, 2)]
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_config_polling_stops_when_no_operation_waits() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.controller_up = False
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=1.0)
@@ -442,21 +442,21 @@ def test_config_polling_stops_when_no_operation_waits() -> None:
 
         assert store.queries == asked
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_unassigned_shard_polls_controller_with_backoff() -> None:
     """Backoff applies however often the controller returns the configuration that is already
     known."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.configure([0] * 4)
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=10.0)
 
         assert 40 < store.queries < 160
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # Bounds
@@ -467,7 +467,7 @@ def test_operation_over_byte_limit_raises_overloaded(
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_BYTES_MAX", 1000)
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         large = asyncio.ensure_future(clerk.put(KEY, bytes(900)))
         await asyncio.sleep(0)
 
@@ -477,11 +477,11 @@ def test_operation_over_byte_limit_raises_overloaded(
         await large
         await clerk.put(KEY, bytes(200))
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_large_queue_is_sent_while_a_frame_is_in_flight() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([Fate.REQUEST_LOST])
         lost = asyncio.ensure_future(clerk.get(KEY))
@@ -491,7 +491,7 @@ def test_large_queue_is_sent_while_a_frame_is_in_flight() -> None:
         assert asyncio.get_running_loop().time() - began < LINGER_SECONDS
         await lost
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 class BusyGroups(FakeStore):
@@ -515,7 +515,7 @@ def test_frames_stay_well_batched_with_two_busy_groups() -> None:
     """200 callers each send their next request immediately. A frame costs a group as much as many
     operations do."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         async def client(number: int) -> None:
             for turn in range(30):
                 await clerk.get(b"%d" % (number * turn))
@@ -524,7 +524,7 @@ def test_frames_stay_well_batched_with_two_busy_groups() -> None:
         operations = sum(len(frame.operations) for _, frame in store.frames)
         assert operations / len(store.frames) > 60
 
-    with_clerk(story, BusyGroups())
+    with_clerk(scenario, BusyGroups())
 
 
 class SlowLink(FakeStore):
@@ -554,7 +554,7 @@ class SlowLink(FakeStore):
         frame = decode_frame(body, KV_4)
         keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
         reply = self.serve(to, frame._replace(operations=tuple(map(Get, keys))), None)
-        rows = [RowWithTtl(*row, None) for row in reply.results if isinstance(row, Row)]
+        rows = [TtlRow(*row, None) for row in reply.results if isinstance(row, Row)]
         return encode_reply(reply._replace(results=tuple(rows)))
 
     async def _travels(self, message: bytes) -> None:
@@ -573,14 +573,14 @@ def test_large_write_on_slow_link_is_not_resent_repeatedly(
     """A fixed attempt timeout would never let a large value through a link of a few megabits."""
     store = SlowLink(megabits * 1e6 / 8)
 
-    async def story(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: Clerk) -> None:
         puts = [clerk.put(b"%d" % number, bytes(size), timeout=60) for number in range(count)]
         await asyncio.gather(*puts)
         first = store.sent
         await clerk.put(b"0", bytes(size), timeout=60)
         assert store.sent - first < 2.5 * size, "the client remembers the link's latency"
 
-    with_clerk(story, store)
+    with_clerk(scenario, store)
     assert store.sent < 6 * count * size + 4 * MIB
 
 
@@ -588,7 +588,7 @@ def test_large_write_on_slow_link_is_not_resent_repeatedly(
 def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
     store = SlowLink(4e6 / 8)
 
-    async def story(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: Clerk) -> None:
         store._speed = 1e9
         keys = [b"%d" % number for number in range(count)]
         await asyncio.gather(*(clerk.put(key, bytes(size)) for key in keys))
@@ -597,7 +597,7 @@ def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
         living = await asyncio.gather(*(clerk.get_living(key, timeout=60) for key in keys))
         assert values == [row.value for row in living] == [bytes(size)] * count
 
-    with_clerk(story, store)
+    with_clerk(scenario, store)
 
 
 def test_rpc_timeout_resets_after_a_reply() -> None:
@@ -608,18 +608,18 @@ def test_rpc_timeout_resets_after_a_reply() -> None:
 
     patience: list[float] = []
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         store.fates.extend([Fate.REQUEST_LOST, Fate.REQUEST_LOST])
         await clerk.get(KEY)
         await clerk.get(KEY)
 
         assert (patience[:2], patience[-1]) == ([CALL_SECONDS, 2 * CALL_SECONDS], CALL_SECONDS)
 
-    with_clerk(story, Timed())
+    with_clerk(scenario, Timed())
 
 
 def test_redirect_budget_resets_after_each_success() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         group = store.groups[store.config.shards[store.routing(KEY)]]
         for turn in range(12):
@@ -628,7 +628,7 @@ def test_redirect_budget_resets_after_each_success() -> None:
             await clerk.get(KEY)
             assert asyncio.get_running_loop().time() - began < 5 * HOP_SECONDS
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
@@ -646,7 +646,7 @@ def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
             leader = Leader(NodeId(f"n-{other}"), other)
             return encode_reply(Reply(Status.NOT_LEADER, 1, leader))
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Late)
         store.held = []
         await clerk.get(KEY)
@@ -660,7 +660,7 @@ def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
 
         assert group.members[1] not in [to for to, _ in store.frames]
 
-    with_clerk(story, Late())
+    with_clerk(scenario, Late())
 
 
 # Members and sessions
@@ -684,7 +684,7 @@ def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
 
     version = 1
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         nonlocal version
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
@@ -696,18 +696,18 @@ def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
 
         assert store.value(KEY) == b"vw"
 
-    with_clerk(story, Moved())
+    with_clerk(scenario, Moved())
 
 
 def test_idle_sessions_do_not_count_toward_session_limit() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         for turn in range(SESSIONS_PER_SHARD_MAX + 2):
             await clerk.put(KEY, b"%d" % turn)
             await asyncio.sleep(IDLE_SECONDS_MAX + 1)
 
         assert opened(store.frames) == SESSIONS_PER_SHARD_MAX + 2
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 def test_opening_a_session_clears_the_last_open_failure() -> None:
@@ -723,7 +723,7 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
     """The write that requested a session is cancelled, but the reply still arrives while the next
     request is in flight."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.get(KEY)
         first = asyncio.ensure_future(clerk.put(KEY, b"1"))
         await asyncio.sleep(HOP_SECONDS / 2)
@@ -737,7 +737,7 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
 
         assert opened(store.frames) == 2, "each session has a window of 64 writes"
 
-    with_clerk(story)
+    with_clerk(scenario)
 
 
 # Reads on any replica
@@ -749,7 +749,7 @@ class Reading(FakeStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.refusals: dict[str, Refusal] = {}
+        self.refusals: dict[str, ReadRejection] = {}
         self.dead: set[str] = set()
         self.silent: set[str] = set()
 
@@ -764,7 +764,7 @@ class Reading(FakeStore):
             return await super().call(to, method, body, timeout=timeout)
         frame = decode_read(body)
         group = self.groups[frame.gid]
-        results: list[ServedRow | Answer | Refusal] = []
+        results: list[ServedRow | Answer | ReadRejection] = []
         for question in frame.reads:
             row = group.machine.get(group.rows, self.routing(question.key), question.key)
             served = row if isinstance(row, Answer) else ServedRow(row, 1)
@@ -777,21 +777,21 @@ class Reading(FakeStore):
 def test_timed_out_stale_read_reports_replica_age() -> None:
     """The age is reported even though one member does not respond at all."""
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Reading)
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         for member in group.members:
-            store.refusals[member] = Refusal(ReadTrouble.TOO_OLD, 4000)
+            store.refusals[member] = ReadRejection(ReadTrouble.TOO_OLD, 4000)
         store.silent = {group.members[2]}
         with pytest.raises(TooStale, match="4"):
             await clerk.get(KEY, consistency="stale", max_age=1.0, timeout=1.0)
 
-    with_clerk(story, Reading())
+    with_clerk(scenario, Reading())
 
 
 def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         assert isinstance(store, Reading)
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
@@ -805,7 +805,7 @@ def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
         reads = [clerk.get(KEY, consistency="spread", timeout=3.0) for _ in range(3)]
         assert await asyncio.gather(*reads) == [b"v"] * 3
 
-    with_clerk(story, Reading())
+    with_clerk(scenario, Reading())
 
 
 def test_removed_migration_source_is_skipped_after_backoff() -> None:
@@ -821,7 +821,7 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
         store.config, number=number, groups=groups, departed={}, previous=(GroupId(0),) * 4
     )
 
-    async def story(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: Clerk) -> None:
         await clerk.put(KEY, b"first")
         says.extend(
             [
@@ -833,14 +833,14 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
         )
         await clerk.put(KEY, b"second", timeout=5.0)  # group 2 serves the shard from now on
 
-    with_clerk(story, store)
+    with_clerk(scenario, store)
 
 
 def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """With long keys, sending all chunks at once would exceed the limit of bytes in flight."""
     monkeypatch.setattr("shardkv.client.clerk.RENEW_KEYS_MAX", 1)
 
-    async def story(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: Clerk) -> None:
         under_way, most, times = 0, 0, set[bool]()
 
         async def ask(part: Mapping[bytes, Version], left: float) -> Sequence[bytes]:
@@ -855,4 +855,4 @@ def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatc
         assert sorted(await clerk._internals.call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
         assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 
-    with_clerk(story)
+    with_clerk(scenario)

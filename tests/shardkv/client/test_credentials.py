@@ -20,7 +20,7 @@ from shardkv.client.credentials import (
     login_from_arguments,
     login_from_environment,
 )
-from shardkv.errors import InvalidArgument, NotLoggedIn
+from shardkv.errors import InvalidArgument, Unauthenticated
 from shardkv.settings.values import ConfigError
 
 WEB = Credential("web", bytes(range(32)))
@@ -107,7 +107,7 @@ def test_credentials_are_sent_only_over_loopback_or_tls() -> None:
 def test_missing_credentials_fail_fast_on_protected_cluster() -> None:
     async def scenario() -> None:
         protected = OPEN._replace(is_protected=True)
-        with pytest.raises(NotLoggedIn, match="this cluster asks who you are"):
+        with pytest.raises(Unauthenticated, match="this cluster asks who you are"):
             await credential_for(None, protected, None)
         assert (
             await credential_for(None, protected, Tls(lambda: TlsMaterial(b"CA", b"mine"))) is None

@@ -13,8 +13,8 @@ from shardkv.protocol.reads import (
     READ,
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read,
     encode_read_reply,
@@ -98,7 +98,7 @@ def test_writes_sessions_and_short_timeouts_stay_with_the_leader(world: Saturate
     [
         (LOCKED, False),
         (Denied("no"), False),
-        (Refusal(ReadFailureReason.UNCONFIRMED), True),
+        (ReadRejection(ReadFailureReason.UNCONFIRMED), True),
         pytest.param(None, True, id="no reply"),
     ],
 )

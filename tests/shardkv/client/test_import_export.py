@@ -14,7 +14,7 @@ from shardkv.client.import_export import BATCH_ROWS, with_ttls
 from shardkv.client.internals import ClientInternals
 from shardkv.interchange.native import FilePart
 from shardkv.protocol.kv import TtlResult
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 
 FORMATS = Path(__file__).parents[2] / "formats"
@@ -110,7 +110,7 @@ def test_a_checksummed_export_is_imported_with_its_files(kv: shardkv.Store, tmp_
     with ExportWriter(tmp_path, b"") as writer:
         writer.add_part(FilePart(b"file", 4, b"da", 0))
         writer.add_part(FilePart(b"file", 4, b"ta", 2))
-        writer.add(Listed(b"key", Version(1), b"1"))
+        writer.add(ListEntry(b"key", Version(1), b"1"))
 
     assert kv.import_file(tmp_path / NAME, "p/") == (2, 5)
     assert kv.get("p/key") == b"1"

@@ -20,7 +20,7 @@ from shardkv.interchange.writers import WRITERS
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.kv import TtlResult
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.types import Version
@@ -86,7 +86,7 @@ def old_export(place: Path, kind: str, rows: Mapping[bytes, bytes], ttl: int | N
     if kind == "native":
         with ExportWriter(place, b"", keep_ttl=True) as out:
             for key in sorted(rows):
-                out.add(Listed(key, Version(1), rows[key]), ttl)
+                out.add(ListEntry(key, Version(1), rows[key]), ttl)
         return place / NAME
     writer, path = WRITERS[kind](), place / f"old.{kind}"
     path.write_bytes(writer.begin() + b"".join(writer.row(k, rows[k], ttl) for k in sorted(rows)))
@@ -384,7 +384,7 @@ async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
         else:
             await kv.put_many(large_list() if kind == "list" else {b"q": b"content"})
 
-    async def listing() -> AsyncIterator[Listed]:
+    async def listing() -> AsyncIterator[ListEntry]:
         await write(before)
         rows = [row async for row in kv._internals.list_for_export(b"q")]
         await write(after)

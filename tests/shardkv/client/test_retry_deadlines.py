@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
@@ -19,7 +19,7 @@ TIMEOUT = 2.0
 
 @asynccontextmanager
 async def two_clients() -> AsyncIterator[tuple[Clerk, Clerk]]:
-    cluster = SimCluster(Chance("retry deadlines"), nodes=3, groups=1)
+    cluster = SimCluster(RngStreams("retry deadlines"), nodes=3, groups=1)
     clients = await cluster.bootstrap(), cluster.client()
     yield clients[0][0], clients[1][0]
     for clerk, controller in clients:

@@ -28,14 +28,14 @@ from shardkv.errors import TooStale, Unavailable
 from shardkv.limits import PAGE_BYTES_MAX
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import (
-    Listed,
+    ListEntry,
     ListFrame,
     ListReply,
     ShardPage,
     decode_list,
     encode_list_reply,
 )
-from shardkv.protocol.reads import ReadFailureReason, Refusal
+from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, Version
 from tests.support.stores import group_info
@@ -58,16 +58,16 @@ class Store:
     def __init__(self, rng: Random, count: int, value: bytes | None = None) -> None:
         self.rng = rng
         self.starts_max = SHARDS
-        self.rows: dict[ShardId, list[Listed]] = {ShardId(s): [] for s in range(SHARDS)}
+        self.rows: dict[ShardId, list[ListEntry]] = {ShardId(s): [] for s in range(SHARDS)}
         self.all = [
-            Listed(b"%06d" % key, Version(1), value)
+            ListEntry(b"%06d" % key, Version(1), value)
             for key in sorted(rng.sample(range(10**6), count))
         ]
         for row in self.all:
             self.rows[ShardId(rng.randrange(SHARDS))].append(row)
         self.rows_max, self.shards_max = 1000, SHARDS
         self.varies = False  # the shard limit of each page is random, up to `shards_max`
-        self.refusals: dict[str, Refusal] = {}
+        self.refusals: dict[str, ReadRejection] = {}
         self.dead: set[str] = set()
         self.leader: Address | None = None
         self.asked: list[str] = []
@@ -96,8 +96,8 @@ class Store:
     def _answer(self, to: str, frame: ListFrame) -> ListReply:
         assert len(frame.cursors) <= self.starts_max
         room = self.rng.randint(1, self.shards_max) if self.varies else self.shards_max
-        parts: list[ShardPage | Answer | Refusal] = []
-        found: list[tuple[Listed, int]] = []
+        parts: list[ShardPage | Answer | ReadRejection] = []
+        found: list[tuple[ListEntry, int]] = []
         for at, start in enumerate(frame.cursors):
             if start.shard == self.arriving:
                 self.asked_for_it.append(frame.gid)
@@ -110,7 +110,7 @@ class Store:
             elif to in self.refusals:
                 parts.append(self.refusals[to])
             elif at >= room:
-                parts.append(Refusal(ReadFailureReason.REPLY_FULL))
+                parts.append(ReadRejection(ReadFailureReason.REPLY_FULL))
             else:
                 parts.append(ShardPage(1, False))
                 rows = self.rows[start.shard]
@@ -139,21 +139,21 @@ class Store:
             self.network, ListOptions(b"", False, reading(consistency, max_age), None, timeout)
         )
 
-    async def list(self, pages: PageFetcher, limit: int | None = None) -> list[Listed]:
+    async def list(self, pages: PageFetcher, limit: int | None = None) -> list[ListEntry]:
         shards = [ShardId(shard) for shard in range(SHARDS)]
         return [row async for chunk in Scan(pages, shards, None, limit).chunks() for row in chunk]
 
 
-def told(story: Callable[[], Awaitable[None]]) -> None:
+def told(scenario: Callable[[], Awaitable[None]]) -> None:
     async def main() -> None:
-        await story()
+        await scenario()
 
     run(main())
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         rng = Random(seed)
         store = Store(rng, rng.choice([0, 1, 30, 300]))
         store.rows_max, store.shards_max = rng.choice([1, 3, 40, 1000]), rng.choice([1, 3, SHARDS])
@@ -161,7 +161,7 @@ def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> Non
 
         assert await store.list(store.pages(timeout=60.0), limit) == store.all[:limit]
 
-    told(story)
+    told(scenario)
 
 
 @pytest.mark.slow
@@ -170,13 +170,13 @@ def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
     """Shards with different cursors share a request, and its reply may end before some of those
     cursors."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(seed), 600)
         store.rows_max, store.varies = Random(seed).choice([8, 12, 20]), True
 
         assert await store.list(store.pages(timeout=600.0)) == store.all
 
-    told(story)
+    told(scenario)
 
 
 @pytest.mark.parametrize("gone", GIDS, ids=["the new owner", "the one before"])
@@ -184,7 +184,7 @@ def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None
     """Either the new owner is down and never received the shard, or it has received the shard and
     the previous owner, to which the scan was redirected, is shut down."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(1), 300)
         shard, dead = ShardId(0), {f"{gone}{name}" for name in "abc"}
         config = store.view.config
@@ -193,7 +193,7 @@ def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None
         store.rows_max, store.arriving = 5, shard
         if gone == GIDS[0]:
             store.dead = dead
-        found: list[Listed] = []
+        found: list[ListEntry] = []
         async for chunk in Scan(store.pages(timeout=20.0), [shard], None, None).chunks():
             if not found:
                 assert store.asked[-1].startswith("2")
@@ -202,11 +202,11 @@ def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None
                 store.dead, store.arriving = dead, None
         assert found == store.rows[shard]
 
-    told(story)
+    told(scenario)
 
 
 def test_shards_omitted_from_full_reply_are_retried_immediately() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(1), 30)
         store.shards_max = 1
         began = asyncio.get_running_loop().time()
@@ -215,25 +215,25 @@ def test_shards_omitted_from_full_reply_are_retried_immediately() -> None:
 
         assert asyncio.get_running_loop().time() - began < 2 * SHARDS * HOP
 
-    told(story)
+    told(scenario)
 
 
 def test_spread_scan_rotates_across_replicas() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(2), 300)
         store.rows_max = 10
         await store.list(store.pages("spread"))
         assert len(set(store.asked)) == 6
 
-    told(story)
+    told(scenario)
 
 
 def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(3), 30)
         for member, age in zip("abc", (9000, 4000, 6000), strict=True):
             for gid in GIDS:
-                store.refusals[f"{gid}{member}"] = Refusal(ReadFailureReason.TOO_OLD, age)
+                store.refusals[f"{gid}{member}"] = ReadRejection(ReadFailureReason.TOO_OLD, age)
         began = asyncio.get_running_loop().time()
         with pytest.raises(TooStale, match="4"):
             await store.list(store.pages("stale", 1.0, timeout=3.0))
@@ -241,18 +241,18 @@ def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
             "backoff must not exceed the deadline"
         )
 
-    told(story)
+    told(scenario)
 
 
 def test_scan_tries_next_member_if_leader_is_down() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(4), 30)
         store.leader, store.dead = Address("1b"), {"1b", "2b"}
         assert await store.list(store.pages()) == store.all
         of_the_first = [member for member in store.asked if member != "1b"]
         assert store.asked.count("1b") <= 2 and "1c" in of_the_first
 
-    told(story)
+    told(scenario)
 
 
 @pytest.mark.parametrize("timeout", [0.5, 2.0])
@@ -274,13 +274,13 @@ def test_scan_fails_over_from_hung_leader_within_timeout(timeout: float) -> None
 
 
 def test_scan_times_out_if_all_members_are_down() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(5), 30)
         store.dead = {f"{gid}{name}" for gid in GIDS for name in "abc"}
         with pytest.raises(Unavailable, match="resume the listing after the last key"):
             await store.list(store.pages(timeout=1.0))
 
-    told(story)
+    told(scenario)
 
 
 def test_scan_request_respects_shards_per_frame_limit(
@@ -288,30 +288,30 @@ def test_scan_request_respects_shards_per_frame_limit(
 ) -> None:
     monkeypatch.setattr("shardkv.client.listing.FRAME_OPERATIONS_MAX", 2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(6), 100)
         store.starts_max = 2
         assert await store.list(store.pages()) == store.all
 
-    told(story)
+    told(scenario)
 
 
 def test_list_page_stops_at_byte_limit() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(7), 10, bytes(PAGE_BYTES_MAX // 3))
         lists = Lists(store.network, SlotRouting(SHARDS), 5.0)
         how = ReadArguments(values=True, consistency="linearizable", max_age=None)
         page = await lists.page(select(b""), after=None, token=None, limit=100, arguments=how)
         assert list(page.rows) == store.all[:2] and page.token is not None
 
-    told(story)
+    told(scenario)
 
 
 def test_newer_configuration_clears_scan_redirects() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         store = Store(Random(8), 200)
         store.rows_max, store.arriving = 5, ShardId(0)
-        pages, found = store.pages(), list[Listed]()
+        pages, found = store.pages(), list[ListEntry]()
         async for chunk in Scan(pages, list(store.rows), None, None).chunks():
             found += chunk
             if store.view.config.number == 1:
@@ -323,4 +323,4 @@ def test_newer_configuration_clears_scan_redirects() -> None:
         assert found == store.all
         assert len(store.asked_for_it) > 2 and set(store.asked_for_it[2:]) == {GIDS[0]}
 
-    told(story)
+    told(scenario)

@@ -80,7 +80,7 @@ def test_idempotent_write_with_ttl_is_applied_once(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.put("k", "v", ttl=60, once="first") == 1
         assert kv.put("k", "v", ttl=60, once="first") == 1
-        with pytest.raises(shardkv.RequestNameReused):
+        with pytest.raises(shardkv.IdempotencyKeyReused):
             kv.put("k", "v", ttl=61, once="first")
         assert kv.append("k", "w", ttl=60, once="second") == 2
         with pytest.raises(shardkv.NotOneShard):

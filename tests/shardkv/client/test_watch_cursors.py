@@ -7,7 +7,7 @@ from shardkv.client.change_feed import FeedResponse
 from shardkv.client.watch_state import GONE, Stage, WatchState
 from shardkv.client.watches import split_changes
 from shardkv.coordination import Change
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     REPLY_ROWS_MAX,
     CaughtUp,
@@ -20,7 +20,7 @@ from shardkv.protocol.change_feed import (
     encode_feed_request,
 )
 from shardkv.protocol.kv import Status
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
 from tests.support.stores import S0, S1, A
 
@@ -28,11 +28,11 @@ BOTH = (S0, S1)
 EPOCH = 3
 
 
-def row(key: bytes, version: int, value: bytes | None = b"v") -> Listed:
-    return Listed(key, Version(version), value if version else None)
+def row(key: bytes, version: int, value: bytes | None = b"v") -> ListEntry:
+    return ListEntry(key, Version(version), value if version else None)
 
 
-def reply(*rows: Listed) -> FeedResponse:
+def reply(*rows: ListEntry) -> FeedResponse:
     return FeedResponse(
         ChangeFeedReply(Status.ANSWERED, 1, "", 20, (ShardChanges(BOTH, CaughtUp(EPOCH)),), rows)
     )
@@ -45,14 +45,14 @@ def new_watch(*, existing: bool = False) -> WatchState:
     return watch
 
 
-def list_keys(watch: WatchState, *rows: Listed) -> tuple[list[Change], list[bytes]]:
+def list_keys(watch: WatchState, *rows: ListEntry) -> tuple[list[Change], list[bytes]]:
     watch.begin_list(BOTH)
     for each in rows:
         watch.record_listed(each)
     return watch.end_list(BOTH)
 
 
-def following(*rows: Listed) -> WatchState:
+def following(*rows: ListEntry) -> WatchState:
     """Return a watch that has listed these rows and follows both shards from index 10."""
     watch = new_watch()
     list_keys(watch, *rows)
@@ -69,7 +69,7 @@ def test_a_full_page_is_followed_by_a_linearizable_request(rows: int, is_full: b
 
     watch.apply_response(ShardChanges(BOTH, CaughtUp(EPOCH)), 20, rows)
 
-    after = WatchPosition(BOTH, Mark(EPOCH, 20))
+    after = WatchPosition(BOTH, ShardPosition(EPOCH, 20))
     assert watch.positions(BOTH) == (after,)
     assert watch.all_in_stage(BOTH, Stage.CHECK if is_full else Stage.FOLLOW)
     assert reply(*[row(b"%d" % at, 1) for at in range(rows)]).next_position == (
@@ -86,7 +86,7 @@ def test_a_reply_separates_omitted_values_from_empty_values_and_deletes() -> Non
 
 
 def test_the_fast_path_advances_only_shards_that_follow_together() -> None:
-    watch, after = following(), WatchPosition(BOTH, Mark(EPOCH, 20))
+    watch, after = following(), WatchPosition(BOTH, ShardPosition(EPOCH, 20))
     assert watch.try_advance(BOTH, after, 1)
     assert watch.positions(BOTH) == (after,)
 
@@ -113,8 +113,8 @@ def test_a_moved_shard_is_listed_again_while_the_other_keeps_its_cursor() -> Non
     watch.end_list([S1])
     assert watch.stage(S1) is Stage.CHECK
     assert watch.positions(BOTH) == (
-        WatchPosition((S0,), Mark(EPOCH, 10)),
-        WatchPosition((S1,), Mark(EPOCH + 1, 7)),
+        WatchPosition((S0,), ShardPosition(EPOCH, 10)),
+        WatchPosition((S1,), ShardPosition(EPOCH + 1, 7)),
     )
 
 
@@ -171,7 +171,7 @@ def test_a_lower_version_is_a_change(version: int) -> None:
 @pytest.mark.parametrize("shard", [0, 7, 8])
 def test_a_cursor_in_the_first_epoch_survives_encoding(shard: int) -> None:
     request = ChangeFeedRequest(
-        A, 1, 0, b"", False, (WatchPosition((ShardId(shard),), Mark(0, 9)),)
+        A, 1, 0, b"", False, (WatchPosition((ShardId(shard),), ShardPosition(0, 9)),)
     )
 
     assert decode_feed_request(encode_feed_request(request)) == request

@@ -14,9 +14,9 @@ from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.coordination import Change
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.server.change_feed import RecentChanges
 from shardkv.types import Version
 
@@ -97,12 +97,12 @@ class World:
             )
         return memory
 
-    def forgot(self, memory: RecentChanges, mark: Mark) -> bool:
+    def forgot(self, memory: RecentChanges, mark: ShardPosition) -> bool:
         return mark.epoch != self.epoch or mark.index < memory.since
 
     def answer(
         self, place: WatchPosition, barrier: bool
-    ) -> tuple[CaughtUp | HistoryLost, int, list[Listed]]:
+    ) -> tuple[CaughtUp | HistoryLost, int, list[ListEntry]]:
         """Answer like `ChangeFeed.poll`, from a random replica, because leadership keeps
         changing."""
         replica = self.random.randrange(REPLICAS)
@@ -116,7 +116,9 @@ class World:
             return HistoryLost(), applied, []
         now = self.rows[applied]
         keys = [key for (_, key), _ in memory.changes_after(Index(mark.index))]
-        rows = [Listed(key, Version(now.get(key, 0)), b"" if key in now else None) for key in keys]
+        rows = [
+            ListEntry(key, Version(now.get(key, 0)), b"" if key in now else None) for key in keys
+        ]
         return CaughtUp(self.epoch), applied, rows
 
     # The watch
@@ -150,7 +152,7 @@ class World:
             self.some_writes()
             for key, version in sorted(self.rows[-1].items()):
                 if key in page:
-                    self.watch.record_listed(Listed(key, Version(version)))
+                    self.watch.record_listed(ListEntry(key, Version(version)))
         gone, differ = self.watch.end_list([S])
         for change in gone:
             self.tell(change)
@@ -158,7 +160,7 @@ class World:
             self.some_writes()
             self.watch.record_read(key)
             now = self.rows[-1].get(key, 0)
-            self.tell(self.watch.record_row(Listed(key, Version(now), b"" if now else None)))
+            self.tell(self.watch.record_row(ListEntry(key, Version(now), b"" if now else None)))
         self.lost = False
 
     def run(self, steps: int) -> bool:
@@ -212,7 +214,7 @@ def test_watch_model_exercises_relists_and_change_events() -> None:
 
 
 class EpochsAreNotCompared(World):
-    def forgot(self, memory: RecentChanges, mark: Mark) -> bool:
+    def forgot(self, memory: RecentChanges, mark: ShardPosition) -> bool:
         return mark.index < memory.since
 
 
@@ -245,7 +247,7 @@ class ListsBeforeTheFirstQuestion(World):
 class NobodyWaitsForABarrier(World):
     def answer(
         self, place: WatchPosition, barrier: bool
-    ) -> tuple[CaughtUp | HistoryLost, int, list[Listed]]:
+    ) -> tuple[CaughtUp | HistoryLost, int, list[ListEntry]]:
         return super().answer(place, barrier=False)
 
 

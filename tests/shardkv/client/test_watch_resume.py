@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import pytest
 
+import shardkv
 from shardkv.client import change_feed as client_feed
 from shardkv.client import watch_state, watches
 from shardkv.client.listing import scan_visible
@@ -208,7 +209,7 @@ async def test_rows_without_values_count_towards_a_full_page(
 @in_virtual_time
 async def test_a_blocking_watch_fetches_a_batch_again_if_its_caller_was_interrupted() -> None:
     async with one_node(1) as node:
-        changes = watches.Changes(cast(Any, None), await node.kv.watch("k"))
+        changes = shardkv.Watch(cast(Any, None), await node.kv.watch("k"))
         await node.kv.put("k1", "v")
         lost = await changes._fetch(0, 1.0)
         await node.kv.put("k2", "v")

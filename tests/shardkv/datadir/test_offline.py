@@ -19,5 +19,5 @@ def test_lack_of_temp_space_is_not_reported_as_corruption(
     assert offline.read(node) == (node, bytes(16), (), 0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1024))
 
-    with pytest.raises(offline.NoRoom, match="set TMPDIR to a directory"):
+    with pytest.raises(offline.InsufficientSpace, match="set TMPDIR to a directory"):
         offline.read(node)

@@ -133,7 +133,7 @@ async def http_on(simulated: SimCluster, directory: Path) -> AsyncIterator[list[
 
 
 def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: Path) -> None:
-    async def story(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
+    async def scenario(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
         async with http_on(simulated, tmp_path) as fronts:
             for front in fronts:
                 found = json.loads((await front.http.get("/cluster")).body)["balance"]
@@ -150,11 +150,11 @@ def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: P
                 else:
                     assert not any("balanc" in name for name in metrics)
 
-    play(story, "balance", nodes=4, groups=1, replicas=3, nshards=4)
+    play(scenario, "balance", nodes=4, groups=1, replicas=3, nshards=4)
 
 
 def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -> None:
-    async def story(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
+    async def scenario(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
         async with http_on(simulated, tmp_path) as fronts:
             seen = {str(front.node.name): front._admin.full_status() for front in fronts}
             transport, clock = fronts[0].node.transport, asyncio.get_running_loop().time
@@ -166,4 +166,4 @@ def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -
             assert json.loads((await fronts[0].http.get("/cluster")).body)["balance"] is None
             assert clock() - began < 0.2
 
-    play(story, "older", nodes=3, groups=1, replicas=3, nshards=4)
+    play(scenario, "older", nodes=3, groups=1, replicas=3, nshards=4)

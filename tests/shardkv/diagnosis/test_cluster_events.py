@@ -94,17 +94,17 @@ class World:
         return [(each["at"], each["text"]) for each in self.noticing[name].events.after(0)]
 
 
-def play(story: Callable[[World], Awaitable[None]]) -> None:
+def play(scenario: Callable[[World], Awaitable[None]]) -> None:
     async def main() -> None:
         world = World()
-        await story(world)
+        await scenario(world)
         await asyncio.gather(*(each.close() for each in world.noticing.values()))
 
     run(main())
 
 
 def test_every_node_records_node_failure_without_extra_rpcs() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await asyncio.sleep(10.5)
         told = len(world.net.calls)
         assert set(world.net.calls) == {("n2:1", RECENT_EVENTS), ("n3:1", RECENT_EVENTS)}, (
@@ -128,11 +128,11 @@ def test_every_node_records_node_failure_without_extra_rpcs() -> None:
         ]
         assert world.told("n2") == world.told("n1")
 
-    play(story)
+    play(scenario)
 
 
 def test_disk_events_are_not_repeated_after_leader_change() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await asyncio.sleep(2)
         world.set("n2", has_disk_space=False)
         await asyncio.sleep(2)
@@ -151,7 +151,7 @@ def test_disk_events_are_not_repeated_after_leader_change() -> None:
         ]
         assert sorted(world.told("n2")) == sorted(world.told("n1"))
 
-    play(story)
+    play(scenario)
 
 
 def test_leader_loss_and_voter_changes_are_recorded() -> None:

@@ -35,24 +35,24 @@ from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
     SILENT_NODES,
-    Beat,
-    FullBeat,
+    FullHeartbeat,
     GroupUtilization,
     LedGroup,
     MemberStatus,
     NodeHealth,
+    NodeHeartbeat,
     Utilization,
 )
 from shardkv.protocol.placement import BEAT_3
 
-ALIVE = Beat("", 1, 1, 1, 1, (), ())
+ALIVE = NodeHeartbeat("", 1, 1, 1, 1, (), ())
 
 
 @dataclass
 class Nodes:
     """Scripted nodes that respond, reject calls or are unreachable."""
 
-    answers: dict[str, Beat | Exception] = field(default_factory=dict)
+    answers: dict[str, NodeHeartbeat | Exception] = field(default_factory=dict)
     held_up: float = 0.0
     """The duration of the next call, which simulates a pause of the calling process."""
     work: dict[str, Utilization] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Nodes:
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if method == SILENT_NODES:
-            return admin.encode(admin.Nothing())
+            return admin.encode(admin.Empty())
         if method == BEAT_3:
             raise Refused("UNIMPLEMENTED", "no such method")
         assert method in (BEAT, BEAT_2)
@@ -78,7 +78,9 @@ class Nodes:
         beat = answer if answer.node else answer._replace(node=str(to))
         if method == BEAT:
             return admin.encode(beat)
-        return admin.encode(FullBeat(beat, self.work.get(to, Utilization(0, 0, "", ())), 0, "", 0))
+        return admin.encode(
+            FullHeartbeat(beat, self.work.get(to, Utilization(0, 0, "", ())), 0, "", 0)
+        )
 
 
 _MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
@@ -268,7 +270,7 @@ def test_unregistered_member_is_monitored() -> None:
 def test_leader_with_higher_term_wins(terms: tuple[int, int]) -> None:
     voters = tuple(MemberStatus(at, f"n{at}", "") for at in (1, 2, 3))
 
-    def leads(term: int) -> Beat:
+    def leads(term: int) -> NodeHeartbeat:
         led = LedGroup(1, b"u", term, voters, (), (), (), (), 4, 1, 0, ())
         return ALIVE._replace(led=(led,))
 
@@ -304,7 +306,7 @@ def test_load_is_collected_and_optional_for_older_nodes() -> None:
 # What a leadership remembers of its looks
 
 
-def led_by_n2(**more: Any) -> Beat:
+def led_by_n2(**more: Any) -> NodeHeartbeat:
     """n2 leads group 1, of which n3 is the other voter."""
     voters = (MemberStatus(2, "n2", ""), MemberStatus(3, "n3", ""))
     led = LedGroup(1, b"u", 3, voters, (), (), (), (), 4, 1, 0, ())._replace(**more)

@@ -8,7 +8,7 @@ from shardkv.healing.heartbeats import Heartbeat
 from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.healing.observations import ClusterObserver
 from shardkv.healing.step_types import LeaderTransfer
-from shardkv.protocol.admin import Beat, FullBeat, Utilization
+from shardkv.protocol.admin import FullHeartbeat, NodeHeartbeat, Utilization
 from tests.support.planner_views import cluster, node
 
 
@@ -39,7 +39,9 @@ def test_a_node_is_slow_for_longer_each_time_that_a_new_leadership_saturates_it(
         observer.record_step(LeaderTransfer(1, "a", "b", 2, ""), view, at + after)
 
     def is_slow(now):
-        beat = FullBeat(Beat("a", 1, 1, 1, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 0)
+        beat = FullHeartbeat(
+            NodeHeartbeat("a", 1, 1, 1, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 0
+        )
         known = View(first_config(1), Directory())
         view = observer.view({"a": Heartbeat.of(beat)}, known, {}, frozenset(), HealPolicy(), now)
         return view.node("a").is_slow

@@ -16,8 +16,8 @@ from shardkv.healing.heartbeats import Heartbeat
 from shardkv.healing.observations import ClusterObserver
 from shardkv.healing.planner import plan
 from shardkv.healing.step_types import DiscardGroups
-from shardkv.protocol.admin import Beat, FullBeat, Utilization
-from shardkv.protocol.placement import StorageBeat
+from shardkv.protocol.admin import FullHeartbeat, NodeHeartbeat, Utilization
+from shardkv.protocol.placement import StorageHeartbeat
 from tests.support.planner_views import cluster, group, member, node
 
 JOINED = group(1)
@@ -84,8 +84,12 @@ def test_no_group_is_discarded_while_the_cluster_is_bootstrapped():
 
 def polled(observer: ClusterObserver, now: float, *, unused: tuple[int, ...] | None) -> ClusterView:
     """Return the view after a poll of n1, which has group 2. It is silent if `unused` is None."""
-    beat = FullBeat(Beat("n1", 1, 1, 1, 1, ((2, 1),), ()), Utilization(0, 0, "", ()), 0, "", 0)
-    reply = None if unused is None else Heartbeat.of(StorageBeat(beat, EMPTY_VOLUME, (), unused))
+    beat = FullHeartbeat(
+        NodeHeartbeat("n1", 1, 1, 1, 1, ((2, 1),), ()), Utilization(0, 0, "", ()), 0, "", 0
+    )
+    reply = (
+        None if unused is None else Heartbeat.of(StorageHeartbeat(beat, EMPTY_VOLUME, (), unused))
+    )
     known = View(first_config(1), Directory(1, {}, {"n1": NodeAddresses("a", "b")}))
     return observer.view({"n1": reply}, known, {}, frozenset(), HealPolicy(), now)
 

@@ -32,7 +32,7 @@ def delete(key: str, **more: Any) -> dict[str, Any]:
 
 
 def test_batch_is_applied_in_order_and_returns_each_version(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         raw = b64encode(b"{u}\xff").decode()
 
@@ -55,11 +55,11 @@ def test_batch_is_applied_in_order_and_returns_each_version(tmp_path: Path) -> N
         got = await http.get("/kv/{u}%ff", accept="application/octet-stream")
         assert (got.body, got.headers["etag"]) == (b"\x00\xfe", '"3"')
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_rejected_batch_names_the_failed_operation_and_writes_nothing(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await batch(http, put("{u}a", "1"), put("{u}b", "1"))
         await http.put("/kv/{u}long", "v" * MIB)
@@ -81,7 +81,7 @@ def test_rejected_batch_names_the_failed_operation_and_writes_nothing(tmp_path: 
             assert (await http.get(f"/get?key={key}")).body == b"1"
         assert (await http.get("/kv/key%200")).problem == "key-not-found"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 BAD = {
@@ -112,7 +112,7 @@ BAD = {
 
 
 def test_invalid_batch_is_rejected_with_the_operation_index(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for case, (document, status, operation) in BAD.items():
             answer = await http.ask("POST", "/batch", json.dumps(document).encode(), JSON)
@@ -135,11 +135,11 @@ def test_invalid_batch_is_rejected_with_the_operation_index(tmp_path: Path) -> N
         assert (await http.ask("POST", "/batch?x=1", good, JSON)).status == 400
         assert (await http.ask("GET", "/batch")).status == 405
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         writes = [append("{u}a", "x"), append("{u}b", "x"), delete("{u}c")]
 
@@ -154,11 +154,11 @@ def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> No
         )
         assert single.status == 204, "a single-key write is a separate request"
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_session_reads_its_batch_on_another_node(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for number in range(8):
             done = await batch(first, put("{u}a", str(number)), shardkv_session="new")
@@ -166,22 +166,22 @@ def test_session_reads_its_batch_on_another_node(tmp_path: Path) -> None:
             got = await second.get("/kv/{u}a?consistency=stale&max_age=60", shardkv_session=token)
             assert got.json()["value"] == str(number)
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_batch_can_span_shards(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         writes = [put(f"key {number}", "v") for number in range(100)]
         assert (await batch(world.http, *writes)).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("asked", [503, 504])
 def test_batch_without_quorum_is_not_applied_or_reported_unknown(
     tmp_path: Path, asked: int
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await batch(http, put("{u}a", "1"))
         for other in ("n2", "n3"):
@@ -205,4 +205,4 @@ def test_batch_without_quorum_is_not_applied_or_reported_unknown(
         if lost.status == 503:
             assert value == b"1"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -25,7 +25,7 @@ def test_cross_origin_page_cannot_read_or_write_over_plain_http(
     """A page can see whether `<img src="http://kv-0:7402/...">` loads, and with `no-referrer` the
     request does not identify the page."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/there", "v")
         for page in ({}, {"referer": "http://evil.example/x"}, {"referer": "http://kv-0:7402.x/"}):
@@ -37,14 +37,14 @@ def test_cross_origin_page_cannot_read_or_write_over_plain_http(
             assert (written.status, written.problem) == (403, "unknown-page")
         assert (await http.get("/get?key=there")).body == b"v"
 
-    with_world(tmp_path, story, any_host=True, get_writes=True)
+    with_world(tmp_path, scenario, any_host=True, get_writes=True)
 
 
 def test_every_key_route_rejects_an_unknown_page(tmp_path: Path) -> None:
     routes = [one for one in ROUTES if one.rule is AccessRule.KEYS or one.tag in ("keys", "files")]
     assert routes
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         served = []
         for route in routes:
             path = route.path.replace("{key}", "k")
@@ -54,11 +54,11 @@ def test_every_key_route_rejects_an_unknown_page(tmp_path: Path) -> None:
                     served.append(f"{method} {path}")
         assert served == []
 
-    with_world(tmp_path, story, any_host=True)
+    with_world(tmp_path, scenario, any_host=True)
 
 
 def test_same_origin_page_and_non_browser_clients_are_served(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/there", "v")
         powershell = {"user-agent": "Mozilla/5.0 (Windows NT; en-US) WindowsPowerShell/5.1"}
@@ -75,13 +75,13 @@ def test_same_origin_page_and_non_browser_clients_are_served(tmp_path: Path) -> 
         own = {"origin": "http://kv-0:7402", "content-type": "application/octet-stream"}
         assert (await http.ask("PUT", "/kv/there", b"w", BROWSER | own)).status == 204
 
-    with_world(tmp_path, story, any_host=True)
+    with_world(tmp_path, scenario, any_host=True)
 
 
 def test_browser_navigation_gets_a_link_whether_or_not_the_key_exists(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.put("/kv/there", "v")
         typed = BROWSER | {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
         there, absent = [
@@ -92,7 +92,7 @@ def test_browser_navigation_gets_a_link_whether_or_not_the_key_exists(
         assert "frame-ancestors 'none'" in there.headers["content-security-policy"]
         assert there.headers["referrer-policy"] == "same-origin"
 
-    with_world(tmp_path, story, any_host=True)
+    with_world(tmp_path, scenario, any_host=True)
 
 
 CURL = {"host": "localhost:7402", "user-agent": "curl/8.1.2", "accept": "*/*"}
@@ -124,7 +124,7 @@ def test_local_command_line_is_detected_from_headers_and_peer(
 
 
 def test_local_curl_can_write_with_get_and_others_get_a_hint(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.ask("GET", "/set?key=k&value=v", headers=CURL)).body == b"OK\n"
         assert (await http.get("/get?key=k")).body == b"v"
@@ -135,4 +135,4 @@ def test_local_curl_can_write_with_get_and_others_get_a_hint(tmp_path: Path) -> 
         assert (await http.ask("HEAD", "/set?key=k&value=w", headers=CURL)).status == 403
         assert (await http.get("/get?key=k")).body == b"v"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

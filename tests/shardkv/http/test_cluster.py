@@ -197,7 +197,7 @@ def messages(stream: bytes) -> list[tuple[str, Any]]:
 def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, front = world.http, world.fronts[0].front
         watching = asyncio.ensure_future(http.ask("GET", "/events", read_seconds=6.0))
         await asyncio.sleep(1.5)
@@ -231,11 +231,11 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         await asyncio.sleep(10)
         assert watcher._number == looks, "polling must stop when nobody watches"
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_dead_node_is_shown_as_unresponsive_and_loses_its_leaderships(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         before = (await http.get("/cluster")).json()
         victim = next(n["node"] for n in before["nodes"] if n["node"] != "n1")
@@ -249,11 +249,11 @@ def test_dead_node_is_shown_as_unresponsive_and_loses_its_leaderships(tmp_path: 
         assert shown["last_seen_seconds"] > 3
         assert all(group["leader"] not in (None, victim) for group in last["groups"])
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_actions_do_what_ctl_does(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.act("leave", gids=[2], expect=1)).json() == {"config": 2}
         assert (await http.act("leave", gids=[1])).problem == "change-refused"
@@ -268,13 +268,13 @@ def test_actions_do_what_ctl_does(tmp_path: Path) -> None:
         assert (await http.act("transfer", gid=1, node=to)).json() == {"gid": 1, "leader": to}
         assert (await http.act("transfer", gid=1, node="n9")).status == 400
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_action_requires_confirmation_a_local_peer_and_same_origin(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         body = b'{"gids":[1]}'
         name = CONFIRM.decode()
@@ -304,18 +304,18 @@ def test_action_requires_confirmation_a_local_peer_and_same_origin(
         done = await http.ask("POST", "/cluster/leave", body, JSON | same)
         assert done.json() == {"config": 2}, "the node's own page is allowed"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_actions_can_be_switched_off(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         assert (await world.http.act("leave", gids=[1])).problem == "actions-off"
 
-    with_world(tmp_path, story, actions="off")
+    with_world(tmp_path, scenario, actions="off")
 
 
 def test_head_matches_get_without_the_body(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for path in ("/livez", "/readyz", "/status", "/metrics", "/kv", "/get?key=none"):
             whole = await world.http.get(path)
             head = await world.http.ask("HEAD", path)
@@ -328,4 +328,4 @@ def test_head_matches_get_without_the_body(tmp_path: Path) -> None:
         refused = await world.http.ask("HEAD", "/cluster/move")
         assert (refused.status, refused.headers["allow"]) == (405, "POST, OPTIONS")
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

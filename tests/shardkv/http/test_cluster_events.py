@@ -46,29 +46,29 @@ class Cluster:
         raise Unreachable("no connection")
 
 
-def run_scenario(story: Callable[[Cluster], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[Cluster], Awaitable[None]]) -> None:
     async def main() -> None:
         cluster = Cluster()
-        await story(cluster)
+        await scenario(cluster)
         await cluster.watching.close()
 
     run(main())
 
 
 def test_concurrent_requests_share_one_poll() -> None:
-    async def story(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster) -> None:
         first, second = await asyncio.gather(
             cluster.watching.document(), cluster.watching.document()
         )
         assert first is second and len(cluster.looks) == 1
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_polling_runs_while_watched_and_lingers_briefly() -> None:
     """Polling lingers so that a page that reloads still finds current data."""
 
-    async def story(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster) -> None:
         watching = cluster.watching
         watching.start()
         await asyncio.sleep(10.0)
@@ -86,11 +86,11 @@ def test_polling_runs_while_watched_and_lingers_briefly() -> None:
         assert left + LINGER_SECONDS - 2 * POLL_SECONDS < cluster.looks[-1]
         assert cluster.looks[-1] < left + LINGER_SECONDS + POLL_SECONDS
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
-    async def story(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster) -> None:
         watching = cluster.watching
         watching._recent_samples.extend(Sample(at / 4, {}, {}, {}) for at in range(8))
 
@@ -98,7 +98,7 @@ def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
 
         assert base is not None and base.at == 1.0
 
-    run_scenario(story)
+    run_scenario(scenario)
 
 
 def test_health_report_is_accepted_only_from_the_controller_leader(
@@ -106,7 +106,7 @@ def test_health_report_is_accepted_only_from_the_controller_leader(
 ) -> None:
     monkeypatch.setattr("shardkv.http.cluster_events.leader_of", lambda gid, seen: ("n2", None))
 
-    async def story(cluster: Cluster) -> None:
+    async def scenario(cluster: Cluster) -> None:
         watching = cluster.watching
         await watching.document()
         for leads in (0, 1):
@@ -114,4 +114,4 @@ def test_health_report_is_accepted_only_from_the_controller_leader(
             found = await watching._fetch_health({"n2": "n2:1"})
             assert found == (cluster.report if leads else None)
 
-    run_scenario(story)
+    run_scenario(scenario)

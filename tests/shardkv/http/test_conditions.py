@@ -171,7 +171,7 @@ def test_single_version_condition_is_sent_with_the_write() -> None:
 
 
 def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.put("/kv/k", "0", if_match="*")).status == 412, "the key does not exist"
         assert (await http.put("/kv/k", "1", if_none_match='"7"')).status == 200
@@ -190,13 +190,13 @@ def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
         assert (await http.ask("DELETE", "/kv/k", headers={"if-match": "*"})).status == 412
         assert (await http.ask("DELETE", "/kv/k", headers={"if-none-match": "*"})).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_only_one_concurrent_writer_with_an_etag_list_succeeds(tmp_path: Path) -> None:
     """Each writer reads the key first, but the version at the time of the write decides."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         await first.put("/kv/k", "old")
         answers: list[Answer] = await asyncio.gather(
@@ -208,11 +208,11 @@ def test_only_one_concurrent_writer_with_an_etag_list_succeeds(tmp_path: Path) -
         )
         assert sorted(answer.status for answer in answers) == [200] + [412] * 15
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_conditional_write_retries_after_a_concurrent_write(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/k", "old")
         answers = await asyncio.gather(
@@ -221,14 +221,14 @@ def test_conditional_write_retries_after_a_concurrent_write(tmp_path: Path) -> N
         assert [answer.status for answer in answers] == [200] * 12
         assert (await http.get("/kv/k")).json()["version"] == 13, "every write was applied in turn"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_idempotent_write_accepts_only_a_single_version_condition(tmp_path: Path) -> None:
     """With any other condition, a retry would read the version that it created itself, and so
     become a different request."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         name = {"idempotency-key": "n"}
         several = await world.http.ask("PUT", "/kv/k", b"v", OCTETS | name | {"if-match": "*"})
         assert several.problem == "bad-request"
@@ -238,4 +238,4 @@ def test_idempotent_write_accepts_only_a_single_version_condition(tmp_path: Path
             )
             assert one.json()["version"] == 1
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -13,7 +13,7 @@ LINES = {"accept": "application/x-ndjson"}
 
 
 def test_a_prefix_a_range_and_a_list_are_deleted_and_counted(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for key in ("a/1", "a/2", "b", "c", "d", "%FF"):
             assert (await http.ask("PUT", f"/kv/{key}", b"v", OCTETS)).status == 204
@@ -32,7 +32,7 @@ def test_a_prefix_a_range_and_a_list_are_deleted_and_counted(tmp_path: Path) -> 
         }
         assert (await http.ask("DELETE", "/kv?all_keys=true")).json() == {"deleted": 2}
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_a_stream_reports_running_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,7 @@ def test_a_stream_reports_running_totals(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(range_delete, "STEP_KEYS", 1)
     monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 4)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for number in range(10):
             await world.http.put(f"/kv/%7Bt%7D{number}", "v")
         answer = await world.http.ask("DELETE", "/kv?prefix=%7Bt%7D", b"", LINES)
@@ -49,4 +49,4 @@ def test_a_stream_reports_running_totals(tmp_path: Path, monkeypatch: pytest.Mon
         assert last == {"end": True, "deleted": 10}
         assert 0 < totals[0]["deleted"] < totals[-1]["deleted"]
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -18,7 +18,7 @@ DATA = random.Random(7).randbytes(1_200_000)
 
 
 def test_a_file_is_written_read_in_parts_and_deleted(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         done = await http.ask("PUT", "/files/video/a%20%ff.mp4", DATA)
         assert done.status == 200, done.body
@@ -55,11 +55,11 @@ def test_a_file_is_written_read_in_parts_and_deleted(tmp_path: Path) -> None:
         assert (await http.ask("DELETE", "/files/video/a%20%ff.mp4")).status == 204
         assert (await http.get("/files/video/a%20%ff.mp4")).problem == "key-not-found"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_file_preconditions_and_file_value_mismatches_get_errors(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.ask("PUT", "/files/f", b"one", {"if-none-match": "*"})).status == 200
         tag = (await http.get("/files/f")).headers["etag"]
@@ -75,13 +75,13 @@ def test_file_preconditions_and_file_value_mismatches_get_errors(tmp_path: Path)
             await http.ask("PUT", "/files/f", b"x", {"content-range": "bytes 0-0/9"})
         ).status == 400
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_stale_if_match_cannot_delete_or_replace_a_file(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         old = (await http.ask("PUT", "/files/f", b"one")).headers["etag"]
         await http.ask("PUT", "/files/f", b"two")
@@ -97,7 +97,7 @@ def test_stale_if_match_cannot_delete_or_replace_a_file(
         assert (await http.ask("DELETE", "/files/f", headers={"if-match": new})).status == 204
         assert (await http.ask("DELETE", "/files/f", headers={"if-match": new})).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
@@ -105,7 +105,7 @@ def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> 
     """Another client writes during a slow upload. The condition applies to the file that the upload
     would actually replace."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         tag = (await http.ask("PUT", "/files/f", b"old")).headers["etag"]
         slow = [DATA[:600_000], DATA[600_000:]]
@@ -128,26 +128,26 @@ def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> 
             assert response == status, headers
             assert (await http.get("/files/f")).body == (b"new" if status == 412 else DATA)
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_head_ignores_range(tmp_path: Path) -> None:
     """RFC 9110, section 14.2: ranges apply only to GET."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.ask("PUT", "/files/f", b"0123456789")
         for text in ("bytes=0-1", "bytes=99-"):
             head = await world.http.ask("HEAD", "/files/f", headers={"range": text})
             assert (head.status, head.headers["content-length"]) == (200, "10")
             assert "content-range" not in head.headers
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
     """The writer's clock may be ahead (RFC 9110, section 8.8.2.1)."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         files = clerk.files
@@ -160,7 +160,7 @@ def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
             "the date is capped at the node's clock"
         )
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -187,25 +187,25 @@ def test_unusual_range_headers_are_parsed(text: bytes, part: object) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 16_385])
 def test_small_files_round_trip(tmp_path: Path, size: int) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.ask("PUT", "/files/f", DATA[:size])
         found = await world.http.get("/files/f")
         assert (found.status, found.body) == (200, DATA[:size])
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
     monkeypatch.setattr("shardkv.http.files.STREAMS_MAX", 2)
 
-    async def story(world):
+    async def scenario(world):
         assert (await world.http.ask("PUT", "/files/f", DATA)).status == 200
         replies = await asyncio.gather(*(world.http.get("/files/f") for _ in range(6)))
 
         assert sorted(reply.status for reply in replies) == [200] * 2 + [429] * 4
         assert (await world.http.get("/files/f")).body == DATA
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("pause", [0.001, 0.05])
@@ -226,7 +226,7 @@ def test_conflicts_are_retried_only_until_the_timeout(
         await asyncio.sleep(pause)
         raise VersionMismatch(1)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.ask("PUT", "/files/f", b"old")
         headers = {"if-match": "*", "content-type": "application/octet-stream"}
         loop = asyncio.get_running_loop()
@@ -242,11 +242,11 @@ def test_conflicts_are_retried_only_until_the_timeout(
         assert loop.time() - started >= 1
         assert (await world.http.get("/files/f")).body == b"old"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_an_upload_that_outlasts_the_timeout_still_retries_a_conflict(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.ask("PUT", "/files/f", b"old")
         clerk = world.fronts[0].clerk
 
@@ -261,4 +261,4 @@ def test_an_upload_that_outlasts_the_timeout_still_retries_a_conflict(tmp_path: 
         assert answer.status == 200
         assert "txn" not in vars(clerk), "the conflict must have happened"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -26,7 +26,7 @@ async def put_ten_keys(world: World) -> None:
 @pytest.mark.usefixtures("slow_deletes")
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 def test_a_range_delete_finishes_after_a_half_close(tmp_path: Path, accept: str) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await put_ten_keys(world)
 
         answer = await world.http.ask(
@@ -35,12 +35,12 @@ def test_a_range_delete_finishes_after_a_half_close(tmp_path: Path, accept: str)
 
         assert json.loads(answer.body.splitlines()[-1])["deleted"] == 10
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.usefixtures("slow_deletes")
 def test_a_range_delete_stops_when_its_client_closes_later(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await put_ten_keys(world)
 
         with pytest.raises(ClientGone):
@@ -49,11 +49,11 @@ def test_a_range_delete_stops_when_its_client_closes_later(tmp_path: Path) -> No
         await asyncio.sleep(5)
         assert (await world.http.get("/count")).json()["count"] >= 5
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_a_long_poll_and_a_watch_end_at_a_half_close(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         ask = world.http.ask
         tag = (await world.http.put("/kv/k", "v")).headers["etag"]
         async with asyncio.timeout(1):
@@ -63,4 +63,4 @@ def test_a_long_poll_and_a_watch_end_at_a_half_close(tmp_path: Path) -> None:
                 assert polled.status == status
             assert (await ask("GET", "/watch?key=k", half_close_seconds=0.01)).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

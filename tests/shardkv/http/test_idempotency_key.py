@@ -34,7 +34,7 @@ def test_one_pair_of_quotes_is_stripped() -> None:
 
 
 def test_quoted_and_unquoted_idempotency_keys_are_equal(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for http, name in ((first, '"order-7"'), (second, "order-7"), (second, '"order-7"')):
             answer = await http.ask("POST", "/append/log", b"paid ", named(name))
@@ -43,7 +43,7 @@ def test_quoted_and_unquoted_idempotency_keys_are_equal(tmp_path: Path) -> None:
         assert (other.status, other.problem) == (409, "idempotency-key-reused")
         assert (await first.get("/get?key=log")).body == b"paid "
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
@@ -51,7 +51,7 @@ def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
 ) -> None:
     """Version 0.1 used the whole header value as the key, including the quotes."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         await clerk.append("log", "paid ", once='"order-7"')
@@ -70,7 +70,7 @@ def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
         assert (await http.get("/get?key=log")).body == b"paid "
         assert (await http.get("/get?key=%7Bt%7Dlog")).body == b"both "
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_old_and_new_nodes_apply_a_request_once_during_an_upgrade(
 ) -> None:
     """An old node is still processing the request when its retry arrives at a new node."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[1].clerk
         assert clerk is not None
 
@@ -96,11 +96,11 @@ def test_old_and_new_nodes_apply_a_request_once_during_an_upgrade(
         assert answer.status == 204
         assert (await http.get("/get?key=log")).body == b"paid "
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_nothing_is_written_while_the_idempotency_lookup_lacks_quorum(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for other in ("n2", "n3"):
             world.cluster.nodes[other].pause()
         lost = await world.http.ask("POST", "/append/log?timeout=1", b"once", named('"n"'))
@@ -112,4 +112,4 @@ def test_nothing_is_written_while_the_idempotency_lookup_lacks_quorum(tmp_path: 
         assert (await world.http.ask("POST", "/append/log", b"once", named('"n"'))).status == 204
         assert (await world.http.get("/get?key=log")).body == b"once"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -27,7 +27,7 @@ def events(answer: Answer) -> list[tuple[str, Any]]:
 
 
 def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/a/old", "x")
 
@@ -59,11 +59,11 @@ def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
         assert received[-1][1]["version"] == 0
         assert b": still here" in answer.body
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
         tag = (await http.put("/kv/a", "1")).headers["etag"]
 
@@ -98,13 +98,13 @@ def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
             "a deleted key is reported immediately"
         )
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
     """This lets a client wait for a key without polling."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
 
         async def later() -> None:
@@ -126,11 +126,11 @@ def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
             "on a write, the tag has its usual meaning"
         )
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_invalid_watch_parameters_get_400(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for target in (
             "/watch?prefix=a&key=b",
@@ -143,13 +143,13 @@ def test_invalid_watch_parameters_get_400(tmp_path: Path) -> None:
             assert (await http.get(target, if_none_match='"1"')).status == 400, target
         assert (await http.ask("HEAD", "/watch?prefix=a")).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
     """The slot must not stay in use until the next event, which may be seconds later."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
         absent = {"if-none-match": '"0"'}
         for target, known in (("/watch?prefix=a", {}), ("/kv/a?wait=30", absent)):
@@ -159,26 +159,26 @@ def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
             assert loop.time() - begun < 3.1
             assert world.fronts[0].front._watches.count == 0
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
     """nginx buffers responses unless a header disables that."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for target in ("/watch?prefix=a", "/events"):
             answer = await world.http.ask("GET", target, read_seconds=2.0)
             assert answer.headers["x-accel-buffering"] == "no"
             assert answer.headers["cache-control"] == "no-store, no-transform"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path: Path) -> None:
     """An `EventSource` gives up after any status other than 200. Other clients get the real
     status."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, front = world.http, world.fronts[0]
         clerk, front.clerk = front.clerk, None  # as during node startup
         asks = {"accept": "text/event-stream"}
@@ -190,7 +190,7 @@ def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path:
         assert [(kind, data["status"]) for kind, data in events(received)] == [("problem", 503)]
         front.clerk = clerk
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_split_changes_bounds_the_size_of_each_part() -> None:
@@ -205,7 +205,7 @@ def test_split_changes_bounds_the_size_of_each_part() -> None:
 
 @pytest.mark.slow
 def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         watching = [
             asyncio.ensure_future(http.ask("GET", "/watch?prefix=a", read_seconds=5.0))
@@ -217,12 +217,12 @@ def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
         await asyncio.gather(*watching)
         assert (await http.get("/kv/a?wait=1", if_none_match='"1"')).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_rejected_watch_releases_its_slot(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for _ in range(STREAMS_MAX + 1):
             assert (await world.http.get("/watch?key=")).status == 400
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

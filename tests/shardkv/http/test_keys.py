@@ -14,7 +14,7 @@ VALUE_MAX = 1024 * 1024
 def test_put_get_delete_status_and_health_routes(tmp_path: Path) -> None:
     """PUT, GET, DELETE, /status and /health return their documented bodies."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         put = await http.put("/kv/mykey", "myvalue")
         assert (put.status, put.json()) == (
@@ -45,7 +45,7 @@ def test_put_get_delete_status_and_health_routes(tmp_path: Path) -> None:
         health = await http.get("/health")
         assert (health.status, health.json()["status"]) == (200, "healthy")
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 KEYS = {
@@ -65,7 +65,7 @@ KEYS = {
 
 
 def test_a_key_is_the_raw_path_decoded_once(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.fronts[0].clerk
         assert clerk is not None
         for number, (case, (target, key)) in enumerate(KEYS.items()):
@@ -75,11 +75,11 @@ def test_a_key_is_the_raw_path_decoded_once(tmp_path: Path) -> None:
             got = await world.http.get(f"/kv/{target}", accept="application/octet-stream")
             assert (got.status, got.body) == (200, value), case
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_binary_value_requested_as_json_gets_406(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/raw", b"\xff\x00")
         assert (await http.get("/kv/raw")).problem == "value-not-text"
@@ -93,11 +93,11 @@ def test_binary_value_requested_as_json_gets_406(tmp_path: Path) -> None:
         assert (await http.get("/kv/raw", accept=both)).body == b"\xff\x00"
         assert (await http.get("/get?key=raw")).problem == "value-not-text"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_versions_are_etags(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         created = await http.put("/kv/k", "1", if_none_match="*")
         assert (created.status, created.headers["etag"]) == (200, '"1"')
@@ -118,11 +118,11 @@ def test_versions_are_etags(tmp_path: Path) -> None:
         for wrong in ("2", '"2', '"1" 2', ",", "*, *"):
             assert (await http.put("/kv/k", "3", if_match=wrong)).problem == "bad-request", wrong
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_append_and_legacy_routes(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.ask("POST", "/append/log", b"one ", OCTETS)).status == 204
         added = await http.ask("POST", "/append/log", b'{"value":"two"}', JSON)
@@ -143,27 +143,27 @@ def test_append_and_legacy_routes(tmp_path: Path) -> None:
         over = await http.ask("POST", "/append/large", b"x", OCTETS)
         assert over.problem == "value-too-long"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_get_writes_setting_allows_set_except_cross_origin(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.get("/set?key=k&value=v")).body == b"OK\n"
         foreign = await http.get("/set?key=k&value=w", sec_fetch_site="cross-site")
         assert foreign.problem == "cross-origin"
         assert (await http.get("/get?key=k")).body == b"v"
 
-    with_world(tmp_path, story, get_writes=True)
+    with_world(tmp_path, scenario, get_writes=True)
 
 
 def test_cross_origin_page_cannot_probe_for_keys(tmp_path: Path) -> None:
     """A page can see whether `<object data=...>` loads, so it could tell 200 from 404 without
     reading either response."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/there", "v")
         for site in ("cross-site", "same-site"):
@@ -175,11 +175,11 @@ def test_cross_origin_page_cannot_probe_for_keys(tmp_path: Path) -> None:
         own = await http.get("/kv/there", sec_fetch_site="same-origin", sec_fetch_dest="empty")
         assert own.status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_session_reads_its_writes_through_any_node(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         for number in range(8):
             put = await first.put(f"/kv/key{number}", str(number), shardkv_session="new")
@@ -199,7 +199,7 @@ def test_session_reads_its_writes_through_any_node(tmp_path: Path) -> None:
         bad = await second.get("/kv/key1", shardkv_session="edited")
         assert bad.problem == "bad-request"
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 BAD = {
@@ -265,7 +265,7 @@ BAD = {
 
 
 def test_bad_request_gets_its_status_and_writes_nothing(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for case, (method, target, headers, body, status) in BAD.items():
             answer = await world.http.ask(method, target, body, headers)
             assert answer.status == status, (case, answer)
@@ -273,12 +273,12 @@ def test_bad_request_gets_its_status_and_writes_nothing(tmp_path: Path) -> None:
             assert (status == 405) == ("allow" in answer.headers), case
             assert (await world.http.get("/kv/a")).status == 404, f"{case}: something was written"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
 def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         piece = bytes(256 * 1024)
         long = await http.ask("PUT", "/kv/a", [piece] * 1000, OCTETS)
@@ -295,14 +295,14 @@ def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
             "the whole body budget must be released"
         )
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_requests_without_quorum_get_503_or_504_in_time(tmp_path: Path) -> None:
     """503 means that nothing was done. A write that was sent may have been applied, so it must get
     504, never 503."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/a", "1")
         for name in ("n2", "n3"):
@@ -315,11 +315,11 @@ def test_requests_without_quorum_get_503_or_504_in_time(tmp_path: Path) -> None:
         assert (ready.status, ready.json()["status"]) == (503, "unhealthy")
         assert (await http.get("/livez")).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_starting_node_returns_503_but_is_live(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front = world.fronts[0]
         assert front.clerk is not None
         clerk, front.clerk, front.state = front.clerk, None, "starting"
@@ -330,7 +330,7 @@ def test_starting_node_returns_503_but_is_live(tmp_path: Path) -> None:
         assert (await world.http.get("/livez")).status == 200
         front.clerk = clerk
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
@@ -341,7 +341,7 @@ def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
         async def close(self) -> None:
             pass
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front = world.fronts[0]
         assert front.clerk is not None
         clerk, front.clerk = front.clerk, Broken()  # type: ignore[assignment]
@@ -351,13 +351,13 @@ def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
             assert b"secret" not in answer.body and b"Traceback" not in answer.body
         front.clerk = clerk
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_json_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
     """PowerShell writes a byte order mark. A second one is invalid."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         mark = "\ufeff".encode()
         http = world.http
         assert (await http.ask("PUT", "/kv/a", mark + b'{"value":"v"}', JSON)).status == 200
@@ -366,11 +366,11 @@ def test_json_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
         assert (await http.get("/get?key=a")).body == b"vw"
         assert (await http.ask("PUT", "/kv/a", mark * 2 + b'{"value":"x"}', JSON)).status == 400
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_listing_is_paginated_json_or_ndjson(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for number in range(7):
             await http.put(f"/kv/item/{number}", f"v{number}")
@@ -398,11 +398,11 @@ def test_listing_is_paginated_json_or_ndjson(tmp_path: Path) -> None:
         ):
             assert (await http.get(f"/kv?{wrong}")).problem == "bad-request", wrong
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for name in ("n2", "n3"):
             world.cluster.nodes[name].crash()
@@ -411,19 +411,19 @@ def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> N
             "before streaming starts, an error has its own status"
         )
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_remote_client_can_write_keys(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         other = HttpClient(world.fronts[0].front.app, peer="10.1.2.3")
         assert (await other.put("/kv/k", "v")).status == 200
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
         name = OCTETS | {"idempotency-key": "order-4711"}
         answers = [
@@ -448,14 +448,14 @@ def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> 
             "the retry succeeded without being applied again"
         )
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 def test_idempotent_request_can_be_retried_after_a_504(tmp_path: Path) -> None:
     """The request fails while quorum is unavailable. After the client's retry, it must have been
     applied exactly once."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         leaders = [world.cluster.leader(gid) for gid in world.cluster.gids]
         name = OCTETS | {"idempotency-key": "n"}
@@ -470,4 +470,4 @@ def test_idempotent_request_can_be_retried_after_a_504(tmp_path: Path) -> None:
         await asyncio.sleep(5)
         assert (await http.get("/get?key=log")).body == b"once"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -65,7 +65,7 @@ def test_history_is_recorded_without_viewers_and_survives_a_dead_node(tmp_path: 
     """The history covers all nodes even if nobody has viewed it, and the responding nodes if one is
     down."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second = world.fronts
         for _ in range(6):
             for number in range(10):
@@ -79,4 +79,4 @@ def test_history_is_recorded_without_viewers_and_survives_a_dead_node(tmp_path: 
         world.cluster.nodes["n2"].crash()
         assert (await first.http.get("/cluster/past")).status == 200
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)

@@ -33,7 +33,7 @@ ADDED = {"job", "instance", "le"}
 def used(directory: Path) -> dict[str, list[tuple[dict[str, str], float]]]:
     """Return a node's metrics after a small workload."""
 
-    async def story(world: World) -> dict[str, list[tuple[dict[str, str], float]]]:
+    async def scenario(world: World) -> dict[str, list[tuple[dict[str, str], float]]]:
         http = world.http
         for number in range(8):
             await http.put(f"/kv/k{number}", "v")
@@ -46,7 +46,7 @@ def used(directory: Path) -> dict[str, list[tuple[dict[str, str], float]]]:
         assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
         return series(answer.body)
 
-    return with_world(directory, story, fronts=3)
+    return with_world(directory, scenario, fronts=3)
 
 
 def test_a_node_that_lost_its_replicas_is_not_ready() -> None:
@@ -72,7 +72,7 @@ def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
         held, waiting = (sum(n for one in found for _, n in one.get(name, [])) for name in names)
         return held, waiting
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.fronts[0].clerk
         assert clerk is not None
         await clerk.put("{no}lock/1", "a key that ends, and no claim", ttl=60)
@@ -84,7 +84,7 @@ def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
             assert [type(end) for end in ends] == [LockTimeout] * 3
         assert await counted(world) == (0, 0)
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
 
 
 def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         async def formats() -> list[float]:
             found = series((await world.http.get("/metrics")).body)
             return sorted(n for _, n in found["shardkv_command_format"])
@@ -129,7 +129,7 @@ def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
         await asyncio.sleep(1)
         assert await formats() == [NEWEST_FORMAT] * 2
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def expressions() -> Iterator[tuple[str, str]]:

@@ -129,7 +129,7 @@ def test_a_misplaced_option_is_rejected_and_nothing_is_written(
     places = options_of(route)
     words = {"query": "query parameter {}", "header": "header {}", "body": 'field "{}"'}
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await populate(world)
         valid, before = await valid_call(world, route), await state_of(world)
         for name in ALL_OPTIONS:
@@ -145,25 +145,27 @@ def test_a_misplaced_option_is_rejected_and_nothing_is_written(
         status = (await ask(world, route, valid)).status
         assert status < 300 or (status, route.path) == (401, "/login")
 
-    with_world(tmp_path, story, fronts=3, joined=1 if route.kind == "join" else 2, get_writes=True)
+    with_world(
+        tmp_path, scenario, fronts=3, joined=1 if route.kind == "join" else 2, get_writes=True
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", [each for each in WRITES if not content_of(each)], ids=route_id)
 def test_route_without_a_body_accepts_a_body_without_options(route: Route, tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for body in (b"", b"{}", b" { }\r\n", b"\xef\xbb\xbf{}", b"null", b"[]", b'""', b"x"):
             await populate(world)
             call = (await valid_call(world, route))._replace(body=body, headers=JSON)
 
             assert (await ask(world, route, call)).status in (200, 204), body
 
-    with_world(tmp_path, story, get_writes=True)
+    with_world(tmp_path, scenario, get_writes=True)
 
 
 @pytest.mark.slow
 def test_no_write_is_applied_before_its_body_has_arrived(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await populate(world)
         before = await state_of(world)
         calls = [(route, await valid_call(world, route)) for route in WRITES]
@@ -173,4 +175,4 @@ def test_no_write_is_applied_before_its_body_has_arrived(tmp_path: Path) -> None
         assert [answer.problem for answer in answers] == ["body-too-slow"] * len(WRITES)
         assert await state_of(world) == before
 
-    with_world(tmp_path, story, get_writes=True)
+    with_world(tmp_path, scenario, get_writes=True)

@@ -35,7 +35,7 @@ def test_a_missing_table_marker_is_an_error(marker: str) -> None:
 
 
 def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()
         routes = [
             f"{method.upper()} {path}" for path, ms in document["paths"].items() for method in ms
@@ -61,13 +61,13 @@ def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Pa
         assert "<strong>may have been applied</strong>" in words
         assert not re.search(r"[*`]|\]\(", words), "the page must contain no raw Markdown"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
     """Every route, including reads, rejects a cross-origin page with 403 and must document that."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()
         for path, methods in document["paths"].items():
             for method, operation in methods.items():
@@ -78,12 +78,12 @@ def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
                 assert refused.problem == "cross-origin", (method, path)
                 assert str(refused.status) in operation["responses"], (method, path)
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("path", ["/health", "/readyz"])
 def test_openapi_document_describes_a_node_that_is_not_ready(tmp_path: Path, path: str) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()
         content = document["paths"][path]["get"]["responses"]["503"]["content"]
         world.fronts[0].state = "starting"
@@ -96,7 +96,7 @@ def test_openapi_document_describes_a_node_that_is_not_ready(tmp_path: Path, pat
             "application/problem+json": ["#/components/schemas/Problem"],
         }
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def references(value: Any) -> list[str]:
@@ -121,11 +121,11 @@ def test_docs_page_escapes_html() -> None:
 
 
 def test_the_document_is_only_at_its_own_paths(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for path in ("/nothing", "/kvx", "/docs/", "/openapi.json.bak", "/append"):
             assert (await world.http.get(path)).problem == "no-such-path", path
         assert (await world.http.get("/openapi.json")).headers["content-type"] == "application/json"
         refused = await world.http.ask("POST", "/openapi.json")
         assert (refused.status, refused.problem) == (405, "method-not-allowed")
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -32,7 +32,7 @@ MISTAKES = (
 
 
 def test_the_rejection_of_a_misplaced_option_says_what_to_use(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.put("/kv/k", "old")
         for method, target, body, headers, advice in MISTAKES:
             answer = await world.http.ask(method, target, body, headers)
@@ -40,13 +40,13 @@ def test_the_rejection_of_a_misplaced_option_says_what_to_use(tmp_path: Path) ->
             assert answer.status == 400 and advice in answer.json()["detail"], (body, answer)
             assert (await world.http.get("/get?key=k")).body == b"old"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_data_and_headers_that_only_resemble_options_are_accepted(tmp_path: Path) -> None:
     headers = FORM | {"x-request-id": "7", "request-id": "7", "x-version": "2", "x-timeout": "9"}
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for body in (
             b"ttl=60",
             b"aGk=",
@@ -59,7 +59,7 @@ def test_data_and_headers_that_only_resemble_options_are_accepted(tmp_path: Path
             assert (await world.http.ask("PUT", "/kv/k", body, headers)).status == 204, body
             assert (await world.http.get("/get?key=k")).body == body
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,10 @@ def test_data_and_headers_that_only_resemble_options_are_accepted(tmp_path: Path
 def test_an_upload_whose_option_cannot_take_effect_replaces_nothing(
     tmp_path: Path, body: bytes, headers: dict[str, str], status: int
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.put("/kv/k", "old")
 
         assert (await world.http.ask("PUT", "/files/k", body, headers)).status == status
         assert (await world.http.get("/get?key=k")).body == b"old"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

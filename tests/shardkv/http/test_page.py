@@ -90,7 +90,7 @@ def test_bundled_page_is_complete_and_self_contained() -> None:
 
 
 def test_node_serves_the_web_ui(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         shown = await http.get("/", accept_encoding="identity")
         assert (shown.status, shown.body) == (200, bundled_assets()[INDEX])
@@ -106,4 +106,4 @@ def test_node_serves_the_web_ui(tmp_path: Path) -> None:
         assert (await http.ask("POST", "/", b"")).problem == "method-not-allowed"
         assert (await http.get("/", host="evil.example")).problem == "wrong-host"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -14,16 +14,16 @@ OCTETS = {"content-type": "application/octet-stream"}
 
 @pytest.mark.parametrize("headers", [FORM, TEXT, {}])
 def test_put_stores_a_plain_body_unchanged(tmp_path: Path, headers: dict[str, str]) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for body in (b"hello", b"a=1&b=x+y%20", b'{"name": "Ada"}', b'{"value": 1, "b": 2}'):
             assert (await world.http.ask("PUT", "/kv/a", body, headers)).status == 204
             assert (await world.http.get("/kv/a")).json()["value"] == body.decode()
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_rejected_request_suggests_the_correct_form(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         multipart = {"content-type": "multipart/form-data; boundary=x"}
         for method, target, body, headers, status, named in (
             ("PUT", "/kv/a", b'{"value": "x"}', FORM, 415, "Content-Type: application/json"),
@@ -46,11 +46,11 @@ def test_rejected_request_suggests_the_correct_form(tmp_path: Path) -> None:
             assert answer.status == status and named in answer.json()["detail"], (target, answer)
         assert (await world.http.get("/kv/a")).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_html_form_submission_writes_nothing(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         foreign = {"origin": "http://other.example", "sec-fetch-site": "cross-site"}
         for headers in (FORM, TEXT, {}):
             assert (await world.http.ask("POST", "/append/a", b"x", headers)).status == 415
@@ -58,11 +58,11 @@ def test_html_form_submission_writes_nothing(tmp_path: Path) -> None:
             assert (await world.http.ask("PUT", "/kv/a", b"x", headers | foreign)).status == 403
         assert (await world.http.get("/kv/a")).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_booleans_and_consistency_ignore_case(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         assert (await http.put("/kv/a?consistency=QUORUM", "x")).status == 200
         assert (await http.get("/kv/a?consistency=Spread")).json()["value"] == "x"
@@ -70,11 +70,11 @@ def test_booleans_and_consistency_ignore_case(tmp_path: Path) -> None:
         assert "ttl" in (await http.get("/kv/a?ttl=True")).json()
         assert "ttl" not in (await http.get("/kv/a?ttl=False")).json()
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_every_name_of_utf_8_and_ascii_is_accepted_as_a_charset(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for kind, status in (
             ("application/json; charset=utf8", 200),
             ('application/json;Charset="US-ASCII"', 200),
@@ -86,14 +86,14 @@ def test_every_name_of_utf_8_and_ascii_is_accepted_as_a_charset(tmp_path: Path) 
             answer = await world.http.ask("PUT", "/kv/a", b'{"value":"x"}', {"content-type": kind})
             assert answer.status == status, kind
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("target", ["/kv/a", "/files/a"])
 def test_proxies_may_not_weaken_an_etag_and_a_weak_one_is_explained(
     tmp_path: Path, target: str
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put(target, b"old")
         read = await http.get(target)
@@ -105,4 +105,4 @@ def test_proxies_may_not_weaken_an_etag_and_a_weak_one_is_explained(
         assert weak.status == 412 and "remove the W/" in weak.json()["detail"]
         assert stale.status == 412 and "W/" not in stale.json()["detail"]
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -7,7 +7,7 @@ from tests.support.http import OCTETS, World, with_world
 
 
 def test_list_ranges_delimiters_and_counts(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for key in ("a", "b/1", "b/2", "c", "%ff"):
             written = await http.ask("PUT", f"/kv/r/{key}", b"v", OCTETS)
@@ -27,4 +27,4 @@ def test_list_ranges_delimiters_and_counts(tmp_path: Path) -> None:
         for wrong in ("/kv?delimiter=", "/kv?reverse=1", "/count?limit=1"):
             assert (await http.get(wrong)).status == 400, wrong
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -59,7 +59,7 @@ def test_superseded_replica_does_not_block_readiness() -> None:
 
 
 def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
-    async def story(world: World) -> dict[str, Any]:
+    async def scenario(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]
         await admin.set_replication_factor(lambda _: ReplicationFactors(5))
         await asyncio.sleep(1.0)
@@ -68,7 +68,7 @@ def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
         assert answer.status == 200, "the node is still ready"
         return dict(answer.json())
 
-    assert with_world(tmp_path, story)["warnings"] == [
+    assert with_world(tmp_path, scenario)["warnings"] == [
         "the controller's group has 3 of 5 replicas: add 2 nodes",
         "group 1 has 3 of 5 replicas: add 2 nodes",
         "group 2 has 3 of 5 replicas: add 2 nodes",

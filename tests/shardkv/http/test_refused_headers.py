@@ -59,7 +59,7 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
     if target.startswith(IN_SESSIONS):
         done = done | {"shardkv-session"}
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         for name, value in DEMANDS.items():
             await http.put("/kv/k", "1")
@@ -75,7 +75,7 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
             kept = (await http.get("/get?key=k")).body, (await http.get("/files/f")).body
             assert kept == (b"1", b"1"), f"{name} was rejected, but the write was applied"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_harmless_headers_are_accepted_on_writes() -> None:
@@ -120,7 +120,7 @@ def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
 ) -> None:
     """A PUT that is retried after another client's PUT must not be applied again."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         ask, first = world.http.ask, bytes(size)
         named = OCTETS | {"idempotency-key": "upload-1", "if-none-match": "*"}
         done = await ask("PUT", "/files/f", first, named)
@@ -133,12 +133,12 @@ def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
         assert (await ask("PUT", "/files/f", b"x", named)).problem == "idempotency-key-reused"
         assert (await world.http.get("/files/f")).body == b"second"
 
-    with_world(tmp_path, story, fronts=2)
+    with_world(tmp_path, scenario, fronts=2)
 
 
 @pytest.mark.slow
 def test_concurrent_idempotent_uploads_write_once(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         ask, named = world.http.ask, {"idempotency-key": "upload-1"}
         sent = [ask("PUT", "/files/f", [b"x" * 9000] * 99, named) for _ in range(3)]
 
@@ -147,4 +147,4 @@ def test_concurrent_idempotent_uploads_write_once(tmp_path: Path) -> None:
         assert [answer.status for answer in answers] == [200] * 3
         assert len({answer.body for answer in answers}) == 1
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -96,7 +96,7 @@ def cost_of(
             f"{head}Host: localhost\r\n{lines}Content-Length: {len(body)}\r\n\r\n".encode() + body
         )
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         loop, gid = asyncio.get_running_loop(), world.cluster.gids[0]
         leader = world.cluster.leader(gid)
         front = next(each for each in world.fronts if (each.node is leader) == leads)
@@ -129,7 +129,7 @@ def cost_of(
             client.close()
         await asyncio.gather(*state.tasks)
 
-    with_world(directory, story, fronts=3, joined=1)
+    with_world(directory, scenario, fronts=3, joined=1)
     names = ("calls", "create_task", "call_at", "writes", "entries")
     return Cost(*(counts[name] / (CONNECTIONS * REPEATS) for name in names))
 

@@ -71,7 +71,9 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def with_server(
-    story: Callable[[HttpServer, int], Awaitable[None]], served: Any = app, seconds: float = SECONDS
+    scenario: Callable[[HttpServer, int], Awaitable[None]],
+    served: Any = app,
+    seconds: float = SECONDS,
 ) -> None:
     async def main() -> None:
         server = HttpServer(served, time.time)
@@ -80,7 +82,7 @@ def with_server(
         port = server._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
         try:
             async with asyncio.timeout(seconds):
-                await story(server, port)
+                await scenario(server, port)
         finally:
             await server.close()
         assert server.connections == 0
@@ -194,7 +196,7 @@ REFUSED = {
 
 @pytest.mark.parametrize(("data", "expected"), REFUSED.values(), ids=REFUSED.keys())
 def test_malformed_request_gets_one_error_and_a_close(data: bytes, expected: int) -> None:
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         answer = await exchange(port, data)
         assert status(answer) == expected
         assert b"application/problem+json" in answer
@@ -202,7 +204,7 @@ def test_malformed_request_gets_one_error_and_a_close(data: bytes, expected: int
         assert b"Traceback" not in answer
         assert answer.count(b"\r\ndate: ") == 1, "RFC 9110, section 6.6.1"
 
-    with_server(story)
+    with_server(scenario)
 
 
 CHUNKED = b"PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -223,7 +225,7 @@ GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 def test_malformed_chunk_gets_400_after_earlier_responses(chunks: bytes, apart: bool) -> None:
     """Responses stay in order, even if an earlier request is still being answered."""
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         for before in (b"", GET, GET + GET):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(before + CHUNKED)
@@ -236,7 +238,7 @@ def test_malformed_chunk_gets_400_after_earlier_responses(chunks: bytes, apart: 
             assert statuses(answer) == [200] * before.count(b"GET") + [400], answer
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
@@ -256,7 +258,7 @@ def test_body_of_an_upgrade_request_is_not_parsed_as_requests(
     """`curl --http2` sends such requests. The parser alone would read the value as further
     requests."""
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"PUT /x HTTP/1.1\r\nHost: a\r\n" + UPGRADE + length + b"\r\n")
         if apart:
@@ -267,14 +269,14 @@ def test_body_of_an_upgrade_request_is_not_parsed_as_requests(
         assert bodies(await reader.read()) == [len(GET), 0]
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize("length", [b"", b"Content-Length: 0\r\n"])
 def test_upgrade_request_without_a_body_is_served(
     length: bytes,
 ) -> None:
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for request in (b"GET / HTTP/1.1\r\nHost: a\r\n" + UPGRADE + length + b"\r\n", GET):
             writer.write(request)
@@ -282,14 +284,14 @@ def test_upgrade_request_without_a_body_is_served(
         writer.close()
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize("apart", [False, True], ids=["in one piece", "in two"])
 def test_request_pipelined_after_an_upgrade_is_parsed_intact(apart: bool) -> None:
     """Otherwise the head of the PUT would be lost, and its value parsed as requests."""
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n" + UPGRADE + b"\r\n")
         writer.write(b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(GET))
@@ -301,7 +303,7 @@ def test_request_pipelined_after_an_upgrade_is_parsed_intact(apart: bool) -> Non
         assert bodies(await reader.read()) == [0, len(GET)]
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 PUT = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
@@ -325,7 +327,7 @@ def test_a_half_closed_client_gets_a_response_to_each_complete_request(
         await asyncio.sleep(0.01)  # As with the store, the end of input arrives first.
         await app(request)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(data)
         writer.write_eof()
@@ -333,23 +335,23 @@ def test_a_half_closed_client_gets_a_response_to_each_complete_request(
         await until(lambda: server.connections == 0)
         writer.close()
 
-    with_server(story, delayed)
+    with_server(scenario, delayed)
 
 
 def test_early_response_to_expect_100_closes_the_connection() -> None:
     """Otherwise the next request would be read as the body that was never sent."""
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         head = b"PUT /early HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n"
         answer = await exchange(port, head + b"Expect: 100-continue\r\n\r\n")
         assert statuses(answer) == [200]
         assert b"connection: close" in answer.lower()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_body_sent_after_100_continue_keeps_the_connection() -> None:
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for _ in range(3):
             head = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n"
@@ -361,7 +363,7 @@ def test_body_sent_after_100_continue_keeps_the_connection() -> None:
         writer.close()
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_trailers_are_not_merged_into_headers() -> None:
@@ -392,37 +394,37 @@ def test_trailers_are_not_merged_into_headers() -> None:
 def test_unencoded_target_gets_400_with_an_encoding_hint(raw: bytes) -> None:
     """curl sends the query as it was typed."""
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         answer = await exchange(port, b"GET /get?key=" + raw + b"a HTTP/1.1\r\nHost: a\r\n\r\n")
         assert status(answer) == 400
         assert b"percent-encode other bytes" in answer
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_too_many_pipelined_requests_get_503() -> None:
     """A queued request takes a hundred times more memory than its size on the wire."""
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         answers = statuses(await exchange(port, GET * 3 * PIPELINE_MAX))
         assert answers[-1] == 503
         assert set(answers[:-1]) == {200}
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_garbage_after_a_complete_request_does_not_drop_its_response() -> None:
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         one = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\na"
         answer = await exchange(port, one + b"GARBAGE\r\n\r\n")
         assert statuses(answer) == [200, 400], answer
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_keep_alive_pipelining_and_maximum_request_head() -> None:
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         largest = b"GET /" + b"a" * 16_000 + b" HTTP/1.1\r\nHost: a\r\n"
         largest += b"X: " + b"b" * 32_000 + b"\r\n"
         one = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc"
@@ -431,7 +433,7 @@ def test_keep_alive_pipelining_and_maximum_request_head() -> None:
         assert answer.count(b"HTTP/1.1 200 OK") == 5
         assert answer.count(b"date: ") == 5
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_largest_session_token_fits_the_header_limit() -> None:
@@ -439,11 +441,11 @@ def test_largest_session_token_fits_the_header_limit() -> None:
     for shard in range(SHARDS_MAX):
         session.note(ShardId(shard), 70_000, 5_000_000_000)
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         head = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nShardkv-Session: "
         assert status(await exchange(port, head + str(session).encode() + b"\r\n\r\n")) == 200
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -461,17 +463,17 @@ def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
         writer.close()
         return await reading
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         dripped, silent = await asyncio.gather(drip(port), exchange(port, b""))
         assert (status(dripped), status(silent)) == (408, 408)
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         assert b"200 OK" in await reader.readuntil(b"\r\n\r\n0")
@@ -480,13 +482,13 @@ def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
         assert status(await reader.read()) == 408
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_a_client_that_does_not_read_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port, limit=1024)
         writer.write(b"GET /flood HTTP/1.1\r\nHost: a\r\n\r\n")
         await asyncio.sleep(0.1)
@@ -494,7 +496,7 @@ def test_a_client_that_does_not_read_is_cut_off(monkeypatch: pytest.MonkeyPatch)
         await until(lambda: server.connections == 0)
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_a_client_that_does_not_read_is_cut_off_when_the_transport_has_no_socket(
@@ -523,14 +525,14 @@ def test_disconnect_ends_a_stream_with_a_pipelined_request_behind_it() -> None:
         await request.wait_closed()
         ended.append("disconnected")
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET + GET)
         await reader.readuntil(b"news")
         writer.close()
         await until(lambda: ended == ["disconnected"])
 
-    with_server(story, stream)
+    with_server(scenario, stream)
 
 
 def vanish(client: socket.socket) -> None:
@@ -558,7 +560,7 @@ def test_stream_ends_when_the_client_host_stops_responding(
         await request.wait_closed()
         ended.put_nowait("disconnected")
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
             writer.write(GET)
@@ -571,13 +573,13 @@ def test_stream_ends_when_the_client_host_stops_responding(
         finally:
             writer.close()
 
-    with_server(story, stream, 4 * SECONDS)
+    with_server(scenario, stream, 4 * SECONDS)
 
 
 def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 1.0)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1024)
         writer.write(b"GET /flood HTTP/1.1\r\nHost: a\r\n\r\n")
         await asyncio.sleep(0.1)
@@ -590,14 +592,14 @@ def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatc
         assert status(await reader.read()) == 200
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """At first the client drains only the kernel's send buffer, which can hold megabytes."""
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         client = socket.socket()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 * 1024)
         client.connect(("127.0.0.1", port))
@@ -611,7 +613,7 @@ def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch
         assert size > LARGE_BYTES
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize(
@@ -622,7 +624,7 @@ def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch
     ],
 )
 def test_parser_buffering_is_bounded(data: bytes) -> None:
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(data)
         for _ in range(20):
@@ -631,11 +633,11 @@ def test_parser_buffering_is_bounded(data: bytes) -> None:
         await until(lambda: server.refused == {"headers-too-long": 1})
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_unread_body_is_not_parsed_as_the_next_request() -> None:
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"PUT /early HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n0")
@@ -647,7 +649,7 @@ def test_unread_body_is_not_parsed_as_the_next_request() -> None:
         writer.close()
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 HOST = b" HTTP/1.1\r\nHost: a\r\n"
@@ -665,7 +667,7 @@ def test_client_that_is_still_sending_receives_the_error(head: bytes, expected: 
     """The client reads only after it has sent everything, which would fail if the socket were
     already closed."""
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(head % LARGE_BYTES)
         for _ in range(LARGE_BYTES // 65536):
@@ -675,7 +677,7 @@ def test_client_that_is_still_sending_receives_the_error(head: bytes, expected: 
         writer.close()
         await until(lambda: server.connections == 0)
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_rejected_client_that_keeps_sending_is_disconnected(
@@ -683,7 +685,7 @@ def test_rejected_client_that_keeps_sending_is_disconnected(
 ) -> None:
     monkeypatch.setattr("shardkv.http.server.LINGER_SECONDS", 0.3)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"PUT /refused" + HOST + b"Content-Length: 99999999\r\n\r\n")
         assert status(await reader.read()) == 413
@@ -691,7 +693,7 @@ def test_rejected_client_that_keeps_sending_is_disconnected(
         await until(lambda: server.connections == 0)
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize("came", [b"abc", b"a"])
@@ -701,7 +703,7 @@ def test_idle_timeout_applies_when_a_body_arrives_after_its_response(
     """Otherwise the connection would stay open forever and count toward the limit."""
     monkeypatch.setattr("shardkv.http.server.KEEP_ALIVE_SECONDS", 0.3)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"PUT /early HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n0")
@@ -709,11 +711,11 @@ def test_idle_timeout_applies_when_a_body_arrives_after_its_response(
         assert await reader.read() == b""
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_url_limit_applies_to_a_fragmented_target() -> None:
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /" + b"a" * (URL_BYTES_MAX - 100))
         await asyncio.sleep(0.1)
@@ -721,13 +723,13 @@ def test_url_limit_applies_to_a_fragmented_target() -> None:
         assert status(await reader.read()) == 414
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 2)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
         await until(lambda: server.connections == 2)
         refused = await exchange(port, b"GET / HTTP/1.0\r\n\r\n")
@@ -742,13 +744,13 @@ def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) ->
         await until(lambda: server.connections == 0)
         assert status(await exchange(port, b"GET / HTTP/1.0\r\n\r\n")) == 200
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 8)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         server._state.is_protected = lambda: True
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(8)]
         await until(lambda: server.connections == 8)
@@ -766,7 +768,7 @@ def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.M
             "anonymous clients keep an eighth, and users are not evicted"
         )
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_a_stop_does_not_wait_for_a_request_that_never_ends(
@@ -774,7 +776,7 @@ def test_a_stop_does_not_wait_for_a_request_that_never_ends(
 ) -> None:
     monkeypatch.setattr("shardkv.http.server.STOP_SECONDS", 0.2)
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         slow = asyncio.ensure_future(exchange(port, b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n"))
         idle = asyncio.ensure_future(exchange(port, b""))
         await until(lambda: server.connections == 2)
@@ -784,7 +786,7 @@ def test_a_stop_does_not_wait_for_a_request_that_never_ends(
         assert asyncio.get_running_loop().time() - begun < 2
         await asyncio.gather(slow, idle)
 
-    with_server(story)
+    with_server(scenario)
 
 
 def test_cached_date_header_is_at_most_a_second_old() -> None:
@@ -812,7 +814,7 @@ def test_a_stop_waits_for_the_requests_in_flight() -> None:
         await may_end.wait()
         request.connection.respond(request, 200, (), b"done")
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         asking = asyncio.ensure_future(exchange(port, GET + GET))
         await begun.wait()
         closing = asyncio.ensure_future(server.close())
@@ -823,13 +825,13 @@ def test_a_stop_waits_for_the_requests_in_flight() -> None:
         assert statuses(answer) == [200, 200]
         assert answer.endswith(b"connection: close\r\n\r\ndone")
 
-    with_server(story, held)
+    with_server(scenario, held)
 
 
 def test_a_request_may_be_split_at_any_byte() -> None:
     put = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc"
 
-    async def story(server: HttpServer, port: int) -> None:
+    async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for at in range(1, len(put)):
             writer.write(put[:at])
@@ -838,7 +840,7 @@ def test_a_request_may_be_split_at_any_byte() -> None:
             assert statuses(await reader.readuntil(b"\r\n\r\n3")) == [200]
         writer.close()
 
-    with_server(story)
+    with_server(scenario)
 
 
 @pytest.mark.parametrize("value", [b"a\r\nset-cookie: b", b"a\nb", b"a\0b"])
@@ -848,12 +850,12 @@ def test_a_response_header_with_a_control_character_is_never_sent(
     async def careless(request: Request) -> None:
         request.connection.respond(request, 200, [(b"etag", value)], b"")
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         answer = await exchange(port, GET)
         assert statuses(answer) == [500]
         assert b"etag" not in answer
 
-    with_server(story, careless)
+    with_server(scenario, careless)
     assert "control character" in caplog.text
 
 
@@ -866,12 +868,12 @@ def test_stream_with_a_wrong_content_length_closes_the_connection(piece: bytes) 
         await request.connection.write_stream(request, piece)
         request.connection.end_stream(request)
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         answer = await exchange(port, GET + GET)
         assert statuses(answer) == [200]
         assert len(answer.partition(b"\r\n\r\n")[2]) < 3
 
-    with_server(story, careless)
+    with_server(scenario, careless)
 
 
 def test_other_work_runs_between_pipelined_requests() -> None:
@@ -882,11 +884,11 @@ def test_other_work_runs_between_pipelined_requests() -> None:
         asyncio.get_running_loop().call_soon(events.append, "other")
         request.connection.respond(request, 200, (), b"")
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         await exchange(port, GET * 2 + b"GET / HTTP/1.0\r\n\r\n")
         assert events == ["request", "other"] * 3
 
-    with_server(story, quick)
+    with_server(scenario, quick)
 
 
 def test_a_handler_whose_awaited_task_is_cancelled_gets_an_error_response(
@@ -897,10 +899,10 @@ def test_a_handler_whose_awaited_task_is_cancelled_gets_an_error_response(
         shared.cancel()
         await shared
 
-    async def story(_: HttpServer, port: int) -> None:
+    async def scenario(_: HttpServer, port: int) -> None:
         assert statuses(await exchange(port, GET)) == [500]
 
-    with_server(story, abandoned)
+    with_server(scenario, abandoned)
     assert "CancelledError" in caplog.text
 
 

@@ -8,7 +8,7 @@ from tests.support.http import World, with_world
 def test_set_rejects_conditional_and_idempotency_headers(tmp_path: Path) -> None:
     """The response has an ETag, so a client may assume that the route also accepts one."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         first = await http.ask("POST", "/set?key=k&value=mine")
         await http.ask("POST", "/set?key=k&value=theirs")
@@ -21,4 +21,4 @@ def test_set_rejects_conditional_and_idempotency_headers(tmp_path: Path) -> None
             assert refused.status == 400, headers
         assert (await http.get("/get?key=k")).body == b"theirs"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

@@ -11,7 +11,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.node.grpc_kv import TypedService
@@ -47,7 +47,7 @@ async def heal(world: World) -> None:
 
 @pytest.mark.slow
 def test_hinted_write_and_sibling_merge_over_http(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, (_, there) = world.http, await cut_off(world)
 
         kept = await http.put("/kv/cart/7?consistency=one", "milk")
@@ -80,11 +80,11 @@ def test_hinted_write_and_sibling_merge_over_http(tmp_path: Path) -> None:
         assert (await http.ask("DELETE", merge)).problem == "version-mismatch"
         assert await there.get_many(["cart/7", "cart/8"]) == {"cart/7": b"both", "cart/8": None}
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk, there = await cut_off(world)
         store = AuthorizedClerk(
             clerk, KeyPermissions("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",))
@@ -101,9 +101,9 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
         ):
             with pytest.raises(Refused, match="may not"):
                 await call
-        with pytest.raises(NotAllowed):
+        with pytest.raises(PermissionDenied):
             await store.merge(b"cart/8", b"mine", [])
-        with pytest.raises(NotAllowed):
+        with pytest.raises(PermissionDenied):
             await store.with_copies(b"cart/")
 
         await heal(world)
@@ -114,7 +114,7 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
         assert (await there.get("cart/7"), await there.copies("cart/7")) == (b"rum", [])
 
         async def removed_meanwhile() -> None:
-            raise NotAllowed("no longer")
+            raise PermissionDenied("no longer")
 
         by = cast(
             Any, SimpleNamespace(ensure_authorized=removed_meanwhile, audit_failure=lambda _: None)
@@ -123,12 +123,12 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
         with pytest.raises(Refused, match="no longer"):
             await late.copies(kv.CopiesRequest(key=b"cart/7"), 5)
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("ttl", [None, 3600])
 def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, (_, there) = world.http, await cut_off(world)
         await http.put("/kv/cart/7?consistency=one", "milk")
         await heal(world)
@@ -141,4 +141,4 @@ def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
         living = await there.get_living("cart/7")
         assert (living.value, living.remaining) == (b"both", pytest.approx(ttl, abs=10))
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

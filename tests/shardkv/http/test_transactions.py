@@ -16,7 +16,7 @@ async def ask(http: HttpClient, path: str, **fields: Any) -> Answer:
 
 
 def test_transaction_is_atomic_or_reports_the_failed_check(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         order = {
             "if_": [{"key": "stock", "at_least": 1}, {"key": "order/7", "version": 0}],
@@ -44,11 +44,11 @@ def test_transaction_is_atomic_or_reports_the_failed_check(tmp_path: Path) -> No
             ]
         }
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, raw = world.http, b64encode(b"\xff").decode()
         put = {"op": "put", "key_base64": raw, "value": "1"}
         assert (await ask(http, "/txn", then=[put])).status == 200
@@ -68,7 +68,7 @@ def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
         refused = await ask(http, "/add", key="text")
         assert (refused.status, refused.json()["type"]) == (409, "/problems/not-a-number")
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
@@ -96,21 +96,21 @@ def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
 def test_invalid_transaction_gets_400_with_the_reason(
     path: str, body: dict[str, Any], expected: str, tmp_path: Path
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         answer = await world.http.ask("POST", path, json.dumps(body).encode(), JSON)
 
         assert answer.status == 400
         assert expected in answer.json()["detail"]
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_idempotency_key_is_rejected_with_a_marker_key_hint(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         body = json.dumps({"if": [{"key": "a"}]}).encode()
         answer = await world.http.ask("POST", "/txn", body, JSON | {"Idempotency-Key": "4711"})
 
         assert answer.status == 400
         assert "does not exist and write it" in answer.json()["detail"]
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

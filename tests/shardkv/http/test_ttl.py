@@ -18,7 +18,7 @@ async def post(http: HttpClient, path: str, body: Any) -> Answer:
 
 @pytest.mark.slow
 def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         for text, seconds in SECONDS.items():
@@ -34,11 +34,11 @@ def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
         await http.put("/kv/k", "v")
         assert await clerk.remaining("k") is None, "a write without a TTL makes the key permanent"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_each_operation_has_its_own_ttl(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         put = {"op": "put", "key": "{a}1", "value": "x", "ttl": 60}
@@ -49,11 +49,11 @@ def test_each_operation_has_its_own_ttl(tmp_path: Path) -> None:
         for number in range(1, 5):
             assert await clerk.remaining(f"{{a}}{number}") is not None
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http = world.http
         await http.put("/kv/k", "1", shardkv_ttl="60")
         await http.put("/kv/k", "2", shardkv_ttl="keep")
@@ -72,11 +72,11 @@ def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
         for wrong in ("ttl=1", "ttl=true&consistency=stale"):
             assert (await http.get(f"/kv/k?{wrong}")).status == 400
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_renewal_reports_missing_keys(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         versions = [await clerk.put(f"k{number}", "v", ttl=20) for number in range(4)]
@@ -93,11 +93,11 @@ def test_renewal_reports_missing_keys(tmp_path: Path) -> None:
             left = await clerk.remaining(key)
             assert left is not None and left > 19
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_ttl_route_changes_the_ttl_of_an_existing_key(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
         version = await clerk.put("a/k", "v")
@@ -115,18 +115,18 @@ def test_ttl_route_changes_the_ttl_of_an_existing_key(tmp_path: Path) -> None:
         for method, body in (("GET", b""), ("PUT", b'{"ttl": 60}'), ("DELETE", b"")):
             assert (await http.ask(method, "/ttl/a/k", body, JSON)).problem == "key-not-found"
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl", ["0", "0.0004", "-1", "1e3", "60 s", "nan", "315360001", "\xb2"])
 def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         done = await world.http.put("/kv/k", "v", shardkv_ttl=ttl)
         assert done.status == 400 and "tl must be" in done.json()["detail"]
         assert (await world.http.get("/kv/k")).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 @pytest.mark.slow
@@ -136,7 +136,7 @@ def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
 def test_ttl_route_rejects_a_missing_or_invalid_ttl(tmp_path: Path, body: str) -> None:
     """An accidentally omitted TTL must not make a key permanent."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = world.fronts[0].clerk
         assert clerk is not None
         await clerk.put("k", "v", ttl=60)
@@ -146,7 +146,7 @@ def test_ttl_route_rejects_a_missing_or_invalid_ttl(tmp_path: Path, body: str) -
         assert refused.status == 400, "the route cannot honor a version condition"
         assert await clerk.remaining("k") is not None
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 WRONG: dict[str, tuple[str, Any]] = {
@@ -169,15 +169,15 @@ WRONG: dict[str, tuple[str, Any]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), WRONG.values(), ids=WRONG)
 def test_invalid_ttl_in_a_request_body_is_rejected(tmp_path: Path, path: str, body: Any) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         assert (await post(world.http, path, body)).status == 400
         assert (await world.http.get("/kv/k")).status == 404
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_overdue_key_reports_a_ttl_of_zero(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk, admin = world.cluster.client()
         (shard,) = await clerk.shards_of([b"k"])
         await clerk.put("k", "v", ttl=2)
@@ -187,4 +187,4 @@ def test_overdue_key_reports_a_ttl_of_zero(tmp_path: Path) -> None:
 
         assert (await world.http.get("/ttl/k")).json() == {"ttl": 0}
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)

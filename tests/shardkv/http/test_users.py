@@ -87,7 +87,7 @@ async def asked(world: World, method: str, example: Example, headers: dict[str, 
 def test_every_route_requires_its_permission(tmp_path: Path) -> None:
     """A route without a rule fails this test, so every new route must declare who may call it."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for target, content in (("/kv/web/a", b"1"), ("/files/web/f", b"a file")):
             await world.http.ask("PUT", target, content, {**bearer(OPS), "content-type": ""})
         for route in ROUTES:
@@ -114,13 +114,13 @@ def test_every_route_requires_its_permission(tmp_path: Path) -> None:
                 assert answers[NOBODY].problem == "login-required", name
                 assert answers[NOBODY].headers["www-authenticate"] == CHALLENGE, name
 
-    with_world(tmp_path, story, table=TABLE, get_writes=True)
+    with_world(tmp_path, scenario, table=TABLE, get_writes=True)
 
 
 def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     """It reveals neither the key's existence, nor its version, nor whether it is a file."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.http.put("/kv/other/there", "1", **bearer(OPS))
         await world.http.ask("PUT", "/files/other/file", b"1", bearer(OPS))
         answers = set()
@@ -146,26 +146,26 @@ def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
             "a transaction was partly applied"
         )
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, scenario, table=TABLE)
 
 
 def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
     """This lets clients get tokens before authentication is enabled, and lets proxies send their
     own."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         plain = await world.http.get("/kv/a")
         for header in ("Bearer x", "Basic ?", "Negotiate x"):
             assert await world.http.get("/kv/a", authorization=header) == plain
 
-    with_world(tmp_path, story, table=OPEN)
+    with_world(tmp_path, scenario, table=OPEN)
 
 
 @pytest.mark.slow
 def test_password_and_client_certificate_authenticate_a_user(tmp_path: Path) -> None:
     table = TABLE.with_user(with_password(OPS)._replace(certificates=("ops.example",)))
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, target = world.http, "/kv/a"
         assert (await http.get(target, **basic("ops", PASSWORD))).status == 404
         wrong = await http.get(target, **basic("ops", "wrong horse battery"))
@@ -183,7 +183,7 @@ def test_password_and_client_certificate_authenticate_a_user(tmp_path: Path) -> 
             through_a_proxy = await http.get(target, **{header: "x"})
             assert through_a_proxy.problem == "login-required", header
 
-    with_world(tmp_path, story, table=table)
+    with_world(tmp_path, scenario, table=table)
 
 
 def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
     unaffected."""
     removed = TABLE.without_user(WRITER.name)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
         await http.put("/kv/web/a", "1", **bearer(OPS))
         loop = asyncio.get_running_loop()
@@ -222,11 +222,11 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
         assert (waited.problem, written.problem) == ("wrong-login", "wrong-login")
         assert (await http.get("/files/web/f", **bearer(OPS))).status == 404
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, scenario, table=TABLE)
 
 
 def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
         waits = "/kv/web/new?wait=20"
 
@@ -245,14 +245,14 @@ def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
         await http.put("/kv/web/new", "after", **bearer(OPS))
         assert b"after" in (await other).body and b"after" in (await stays).body
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, scenario, table=TABLE)
 
 
 def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) -> None:
     """The user remains, but with another prefix. Its request bodies arrive late, and its reads
     wait."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, keeper, shown = world.http, world.fronts[0].logins.authenticator, bearer(WRITER)
         await http.put("/kv/web/a", "1", **bearer(OPS))
         known = {"if-none-match": (await http.put("/kv/web/b", "1", **shown)).headers["etag"]}
@@ -273,13 +273,13 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
         assert [answer.status for answer in await waiting] == [403] * (3 + len(WAITING))
         assert (await http.get("/kv/web/a", **bearer(OPS))).json()["value"] == "1"
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, scenario, table=TABLE)
 
 
 def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Path) -> None:
     """Requests for keys that the user may not access are terminated."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, shown = world.http, bearer(WRITER)
         waiting = asyncio.gather(
             http.ask("GET", "/watch?prefix=web/", headers=shown, read_seconds=2),
@@ -299,7 +299,7 @@ def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Pat
         assert b"after" not in everything.body and b"not-allowed" in everything.body
         assert [written.status, deleted.status, (await reading).status] == [200, 403, 200]
 
-    with_world(tmp_path, story, table=OPEN)
+    with_world(tmp_path, scenario, table=OPEN)
 
 
 def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
@@ -308,7 +308,7 @@ def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
     def warnings(named: bool) -> tuple[str, ...]:
         return ("secret/7 is locked" if named else "1 key is locked",)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         ready = {"status": "healthy", "node": "n1", "reasons": []}
         for one, path, expected in (
             (OPS, "/health", ["secret/7 is locked"]),
@@ -320,27 +320,27 @@ def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
                 one.name
             )
 
-    with_world(tmp_path, story, table=TABLE, warnings=warnings)
+    with_world(tmp_path, scenario, table=TABLE, warnings=warnings)
 
 
 def test_node_rejects_requests_until_it_has_the_user_table(tmp_path: Path) -> None:
     """While the cluster is still bootstrapping, anybody may read the node's status."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front = world.fronts[0]
         for bootstrapping, statuses in ((True, [200, 200, 503]), (False, [503, 200, 503])):
             front.logins.authenticator = Authenticator(None, silent, bootstrapping=bootstrapping)
             asked = [await world.http.get(path) for path in ("/status", "/readyz", "/kv/a")]
             assert [answer.status for answer in asked] == statuses, bootstrapping
 
-    with_world(tmp_path, story)
+    with_world(tmp_path, scenario)
 
 
 def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> None:
     """A browser sends the cookie to every port of the host, so the cookie alone only permits
     viewing the cluster."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
 
         async def log_in(shown: str) -> Answer:
@@ -371,4 +371,4 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
         assert (await http.ask("POST", "/logout", headers=alone)).status == 204
         assert (await http.get("/cluster", **both)).problem == "login-required"
 
-    with_world(tmp_path, story, table=TABLE, get_writes=True)
+    with_world(tmp_path, scenario, table=TABLE, get_writes=True)

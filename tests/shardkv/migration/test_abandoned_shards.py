@@ -15,7 +15,7 @@ from shardctrler.types import (
     View,
 )
 from shardkv.migration.abandoned import plan_abandon
-from shardkv.protocol.commands import Abandoned
+from shardkv.protocol.commands import AbandonTransfer
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from tests.support.stores import S0, A, B, C, History, group_info
@@ -43,7 +43,7 @@ class Feed:
         return None if self.silent else self.configs[number]
 
 
-def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> Abandoned | None:
+def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> AbandonTransfer | None:
     """Return what C proposes, at configuration `number`, for the shard that it expects from B."""
     asked: list[GroupId] = []
 

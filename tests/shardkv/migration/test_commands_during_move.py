@@ -20,7 +20,15 @@ from shardctrler.types import ShardId
 from shardkv import limits
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import NEWEST_FORMAT, decode, encode
-from shardkv.protocol.commands import KEEP_TTL_MS, Addition, BatchWrite, Check, CheckKind, Op, Part
+from shardkv.protocol.commands import (
+    KEEP_TTL_MS,
+    Addition,
+    BatchWrite,
+    Check,
+    CheckKind,
+    Op,
+    Participant,
+)
 from shardkv.protocol.files import chunk_key
 from shardkv.protocol.internal_keys import CLAIM
 from shardkv.protocol.redis_segments import TREE_HEAD
@@ -61,12 +69,14 @@ def batch(*writes, once=None, seq=1, floor=1, session=TESTED):
 
 
 def commit(*writes, checks=(), participants=(), once=None, seq=1, floor=1, session=TESTED):
-    return c.Commit(S0, session, seq, floor, (Part(S0, checks, writes),), participants, once)
+    return c.Commit(S0, session, seq, floor, (Participant(S0, checks, writes),), participants, once)
 
 
 def across(*shards, write=put(b"a")):  # noqa: B008 - immutable
     """Return a transaction that writes to several shards. The first is the home shard."""
-    return c.Commit(shards[0], TESTED, 1, 1, tuple(Part(each, (), (write,)) for each in shards))
+    return c.Commit(
+        shards[0], TESTED, 1, 1, tuple(Participant(each, (), (write,)) for each in shards)
+    )
 
 
 def prepare(*writes, checks=(), seq=1, floor=1, is_piece=False, session=TESTED):
@@ -74,7 +84,7 @@ def prepare(*writes, checks=(), seq=1, floor=1, is_piece=False, session=TESTED):
 
 
 def hinted(key, value, base=None, stamp=(7, 2), seq=1, floor=1):
-    return c.HintedWrite(S0, TESTED, seq, floor, key, value, base, c.Stamp(*stamp))
+    return c.HintedWrite(S0, TESTED, seq, floor, key, value, base, c.WriteStamp(*stamp))
 
 
 def delete_range(prefix=b"", start=b"", end=None, keys_max=1000, seq=1, floor=1):
@@ -86,7 +96,7 @@ def set_ttl(key, ttl, version=0, floor=1):
 
 
 def at(time, command, shards=(S0,), wall=0):
-    return c.At(tuple((shard, time) for shard in shards), wall, encode(command))
+    return c.WithShardTimes(tuple((shard, time) for shard in shards), wall, encode(command))
 
 
 def expiring(*keys, ttl=5000):
@@ -105,9 +115,9 @@ LOCKED_Z = prepare(put(b"z"), session=SETUP, seq=3)
 PIECES = (prepare(put(b"a"), is_piece=True), prepare(delete(b"z"), seq=2, is_piece=True))
 OLD_RECORD = (
     single(put(b"a"), ONCE, session=SETUP, seq=2),
-    *[c.PassTime(S0, c.PASS_TIME_MS_MAX)] * (RETENTION_MS // c.PASS_TIME_MS_MAX - 1),
+    *[c.AdvanceShardAge(S0, c.PASS_TIME_MS_MAX)] * (RETENTION_MS // c.PASS_TIME_MS_MAX - 1),
 )
-"""An idempotency record that the next `PassTime` expires."""
+"""An idempotency record that the next `AdvanceShardAge` expires."""
 
 
 class Case(NamedTuple):
@@ -211,7 +221,7 @@ CASES = {
         single(append(b"a"), ONCE), (single(append(b"a"), ONCE, session=SETUP, seq=2),)
     ),
     "Mutation: reused idempotency key": Case(
-        single(append(b"z"), ONCE), OLD_RECORD[:1], Code.NAME_REUSED
+        single(append(b"z"), ONCE), OLD_RECORD[:1], Code.IDEMPOTENCY_KEY_REUSED
     ),
     "Batch: several writes": Case(batch(*SEVERAL)),
     "Batch: at feature level 1": Case(batch(*SEVERAL), level=1),
@@ -222,7 +232,9 @@ CASES = {
     "Commit: many keys": Case(commit(*map(put, MANY)), is_large=True),
     "Commit: only checks": Case(commit(checks=CHECKS)),
     "Commit: failed check": Case(commit(put(b"z"), checks=FALSE), code=Code.CHECK_FAILED),
-    "Commit: lock conflict": Case(commit(put(b"z"), participants=(S1,)), (LOCKED_Z,), Code.TAKEN),
+    "Commit: lock conflict": Case(
+        commit(put(b"z"), participants=(S1,)), (LOCKED_Z,), Code.LOCK_CONFLICT
+    ),
     "Commit: of a large transaction": Case(c.Commit(S0, TESTED, 1, 1, (), (S0, S1))),
     **{
         f"Commit: {name} in shards {shards}": Case(
@@ -242,7 +254,7 @@ CASES = {
     "Prepare: several writes": Case(prepare(*SEVERAL, checks=CHECKS)),
     "Prepare: only checks": Case(prepare(checks=CHECKS)),
     "Prepare: failed check": Case(prepare(put(b"z"), checks=FALSE), code=Code.CHECK_FAILED),
-    "Prepare: lock conflict": Case(prepare(put(b"z")), (LOCKED_Z,), Code.TAKEN),
+    "Prepare: lock conflict": Case(prepare(put(b"z")), (LOCKED_Z,), Code.LOCK_CONFLICT),
     "Prepare: first piece": Case(PIECES[0]),
     "Prepare: second piece": Case(PIECES[1], PIECES[:1]),
     "Finish: several writes": Case(FINISH, (prepare(*SEVERAL, checks=CHECKS),)),
@@ -255,22 +267,25 @@ CASES = {
     "Finish: TTL at feature level 3": Case(
         FINISH, (at(1000, prepare(put(b"a", ttl=3000))),), level=3
     ),
-    "Settle: undecided": Case(c.Settle(S0, TESTED, 1, 1)),
-    "Settle: committed": Case(c.Settle(S0, TESTED, 1, 1), (commit(put(b"a"), participants=(S1,)),)),
-    "Forget": Case(
-        c.Forget(S0, (c.TransactionId(S0, TESTED, 1),)), (commit(put(b"a"), participants=(S1,)),)
+    "ResolveOutcome: undecided": Case(c.ResolveOutcome(S0, TESTED, 1, 1)),
+    "ResolveOutcome: committed": Case(
+        c.ResolveOutcome(S0, TESTED, 1, 1), (commit(put(b"a"), participants=(S1,)),)
     ),
-    "HintedWrite: put": Case(hinted(b"h/a", b"new", c.Base(2)), (TRACK,)),
+    "ForgetOutcomes": Case(
+        c.ForgetOutcomes(S0, (c.TransactionId(S0, TESTED, 1),)),
+        (commit(put(b"a"), participants=(S1,)),),
+    ),
+    "HintedWrite: put": Case(hinted(b"h/a", b"new", c.BaseVersion(2)), (TRACK,)),
     "HintedWrite: put of a new key": Case(hinted(b"h/m", b"new", c.NO_BASE), (TRACK,)),
     "HintedWrite: put of an untracked key": Case(hinted(b"a", b"new")),
     "HintedWrite: put without a stamp": Case(hinted(b"h/a", b"new", stamp=(0, 0)), (TRACK,)),
     "HintedWrite: large value": Case(hinted(b"h/a", LARGE), (TRACK,), is_large=True),
-    "HintedWrite: delete": Case(hinted(b"h/a", None, c.Base(2)), (TRACK,)),
+    "HintedWrite: delete": Case(hinted(b"h/a", None, c.BaseVersion(2)), (TRACK,)),
     "HintedWrite: delete after the writer's own put": Case(
-        hinted(b"h/a", None, c.Base(2), seq=2), (TRACK, hinted(b"h/a", b"own", stamp=(7, 1)))
+        hinted(b"h/a", None, c.BaseVersion(2), seq=2), (TRACK, hinted(b"h/a", b"own", stamp=(7, 1)))
     ),
     "HintedWrite: conflict": Case(
-        hinted(b"h/a", b"new", c.Base(1)), (TRACK,), Code.VERSION_MISMATCH
+        hinted(b"h/a", b"new", c.BaseVersion(1)), (TRACK,), Code.VERSION_MISMATCH
     ),
     "HintedWrite: superseded": Case(
         hinted(b"h/a", b"old", seq=2),
@@ -297,21 +312,25 @@ CASES = {
     "DeleteRange: up to a locked key": Case(delete_range(start=b"r/"), (LOCKED_Z,)),
     "DeleteRange: many keys": Case(delete_range(b"many/"), (PUT_MANY,), is_large=True),
     "DeleteRange: retry": retried(delete_range(b"r/")),
-    "Expire: due key": Case(c.Expire(S0, 7000, 0, 10), (expiring(b"t"),)),
-    "Expire: named key": Case(c.Expire(S0, 7000, 0, 0, (b"t",)), (expiring(b"t"),)),
-    "Expire: without advancing the clock": Case(
-        c.Expire(S0, 7000, 0, 10), (expiring(b"t"), c.Expire(S0, 7000, 0, 0))
+    "ExpireKeys: due key": Case(c.ExpireKeys(S0, 7000, 0, 10), (expiring(b"t"),)),
+    "ExpireKeys: named key": Case(c.ExpireKeys(S0, 7000, 0, 0, (b"t",)), (expiring(b"t"),)),
+    "ExpireKeys: without advancing the clock": Case(
+        c.ExpireKeys(S0, 7000, 0, 10), (expiring(b"t"), c.ExpireKeys(S0, 7000, 0, 0))
     ),
-    "Expire: tracked key": Case(c.Expire(S0, 7000, 0, 10), (TRACK, expiring(b"h/a"))),
-    "Expire: lock claim": Case(c.Expire(S0, 7000, 0, 10), (expiring(LOCK),)),
-    "Expire: locked key": Case(c.Expire(S0, 7000, 0, 10), (expiring(b"z"), LOCKED_Z)),
-    "Expire: overwritten key": Case(c.Expire(S0, 7000, 0, 10), (expiring(b"t"), single(put(b"t")))),
-    "Expire: renewed key": Case(
-        c.Expire(S0, 7000, 0, 10), (expiring(b"t"), at(4000, c.RenewTtls(S0, ((b"t", 7),))))
+    "ExpireKeys: tracked key": Case(c.ExpireKeys(S0, 7000, 0, 10), (TRACK, expiring(b"h/a"))),
+    "ExpireKeys: lock claim": Case(c.ExpireKeys(S0, 7000, 0, 10), (expiring(LOCK),)),
+    "ExpireKeys: locked key": Case(c.ExpireKeys(S0, 7000, 0, 10), (expiring(b"z"), LOCKED_Z)),
+    "ExpireKeys: overwritten key": Case(
+        c.ExpireKeys(S0, 7000, 0, 10), (expiring(b"t"), single(put(b"t")))
     ),
-    "Expire: many keys": Case(c.Expire(S0, 7000, 0, len(MANY)), (expiring(*MANY),), is_large=True),
-    "Expire: only the clock": Case(c.Expire(S0, 2000, 99, 0), (expiring(b"t"),)),
-    "Expire: first time on the clock": Case(c.Expire(S0, 2000, 0, 0)),
+    "ExpireKeys: renewed key": Case(
+        c.ExpireKeys(S0, 7000, 0, 10), (expiring(b"t"), at(4000, c.RenewTtls(S0, ((b"t", 7),))))
+    ),
+    "ExpireKeys: many keys": Case(
+        c.ExpireKeys(S0, 7000, 0, len(MANY)), (expiring(*MANY),), is_large=True
+    ),
+    "ExpireKeys: only the clock": Case(c.ExpireKeys(S0, 2000, 99, 0), (expiring(b"t"),)),
+    "ExpireKeys: first time on the clock": Case(c.ExpireKeys(S0, 2000, 0, 0)),
     **{
         f"RenewTtls: {name}": Case(at(2000, command, wall=99), (expiring(b"t", LOCK),))
         for name, command in {
@@ -336,9 +355,9 @@ CASES = {
         c.ExpireSessions(S0, ((OWNED, 1),)),
         (c.OpenSessionFor(S0, "web"), batch(put(b"a"), session=OWNED)),
     ),
-    "PassTime": Case(c.PassTime(S0, 5000)),
-    "PassTime: expires a record": Case(
-        c.PassTime(S0, c.PASS_TIME_MS_MAX), OLD_RECORD, is_large=True
+    "AdvanceShardAge": Case(c.AdvanceShardAge(S0, 5000)),
+    "AdvanceShardAge: expires a record": Case(
+        c.AdvanceShardAge(S0, c.PASS_TIME_MS_MAX), OLD_RECORD, is_large=True
     ),
 }
 
@@ -347,18 +366,18 @@ def abandoning_another_group():
     history = History(SHARDS)
     for _ in range(3):
         config = history.then(1, 1, 1)
-    return c.Abandoned(configure(replace(config, abandoned=(C,))).config, arriving=False)
+    return c.AbandonTransfer(configure(replace(config, abandoned=(C,))).config, arriving=False)
 
 
 MIGRATION_COMMANDS = {
     c.Configure: lambda move: move.configure,
-    c.Abandoned: lambda move: abandoning_another_group(),
-    c.Raise: lambda move: c.Raise(NEWEST_FORMAT),
+    c.AbandonTransfer: lambda move: abandoning_another_group(),
+    c.RaiseFeatureLevel: lambda move: c.RaiseFeatureLevel(NEWEST_FORMAT),
     c.Chunk: lambda move: c.Chunk(S0, NUMBER, 1, b"da", b"db", ((b"da", b"late"),)),
     c.Install: lambda move: c.Install(S0, NUMBER, move.copy_id(S0) or 1, 999),
     c.Freeze: lambda move: c.Freeze(S0, NUMBER, move.copy_id(S0) or 1),
-    c.Restart: lambda move: c.Restart(S0, NUMBER, move.copy_id(S0) or 1),
-    c.Renew: lambda move: c.Renew(S0, NUMBER - 1, NUMBER, arriving=False),
+    c.RestartTransfer: lambda move: c.RestartTransfer(S0, NUMBER, move.copy_id(S0) or 1),
+    c.RecoverMigration: lambda move: c.RecoverMigration(S0, NUMBER - 1, NUMBER, arriving=False),
     c.Drop: lambda move: c.Drop(S0, NUMBER - 1),
 }
 """A late, duplicate or early instance of each command that does not act on a shard's own rows."""
@@ -367,7 +386,7 @@ MIGRATION_COMMANDS = {
 def apply_to_both(move, command):
     move.source.entry(command)
     move.destination.entry(command)
-    if isinstance(command, c.Raise):
+    if isinstance(command, c.RaiseFeatureLevel):
         move.reference.entry(command)
 
 
@@ -423,10 +442,10 @@ SCENARIOS = {
 
 AFTERWARD = (
     c.OpenSession(S0),
-    c.Expire(S0, 6500, 0, len(MANY)),
+    c.ExpireKeys(S0, 6500, 0, len(MANY)),
     *[FINISH] * 2,
     batch(put(b"probe"), delete(b"h/a"), append(b"m"), once=OTHER_ONCE, session=SETUP, seq=9),
-    c.Expire(S0, 99_000, 0, len(MANY)),
+    c.ExpireKeys(S0, 99_000, 0, len(MANY)),
 )
 """Commands whose effects depend on the new owner's TTL index, locks, versions and counters."""
 
@@ -558,9 +577,9 @@ def test_no_change_is_skipped_at_the_limits_of_a_chunk_or_of_the_change_index(
 
 
 def nested(value):
-    """Yield a command and every value in it, including the command that an `At` wraps."""
+    """Yield a command and every value in it, including a wrapped command."""
     yield value
-    if isinstance(value, c.At):
+    if isinstance(value, c.WithShardTimes):
         yield from nested(decode(value.command))
     elif isinstance(value, tuple):
         for each in value:
@@ -589,7 +608,10 @@ def test_cases_have_their_stated_results_and_change_every_kind_of_row():
         before = group.copy(ShardId(0))
         assert group.apply(case.command).code is case.code, name
         after = group.copy(ShardId(0))
-        assert before != after or name in ("Mutation: of a locked key", "Settle: committed"), name
+        assert before != after or name in (
+            "Mutation: of a locked key",
+            "ResolveOutcome: committed",
+        ), name
         written |= {key[:1] for key in after if before.get(key) != after[key]}
         deleted |= {key[:1] for key in before if key not in after}
 

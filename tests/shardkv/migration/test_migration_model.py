@@ -42,7 +42,7 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
     OpenSession,
-    Restart,
+    RestartTransfer,
     changes_cursor,
     cursor_counter,
 )
@@ -252,7 +252,7 @@ class World:
             if record.copy_id and record.phase is Phase.ARRIVING:
                 self.bag.append(Proposal(record.peer, Freeze(*copy)))
             elif record.phase is Phase.MOVING:
-                kind = rng.choice((Restart, Restart, Freeze))
+                kind = rng.choice((RestartTransfer, RestartTransfer, Freeze))
                 self.bag.append(Proposal(gid, kind(*copy)))
         number = self.replica(gid).machine.config_number + rng.randint(1, 2)
         if number < len(self.history.configs):
@@ -271,7 +271,7 @@ class World:
                 asked = self.rng.choice(owners_since(shard, number, self.history.configs))
                 taken = self.replica(asked).machine.has_taken_over(shard, number)
                 return [Drop(shard, number)] if taken else []
-            case Freeze() | Restart():
+            case Freeze() | RestartTransfer():
                 return [step]
 
     def pull(self, step: Pull) -> list[Command]:
@@ -673,7 +673,7 @@ def a_restart_into_the_same_generation(patch: pytest.MonkeyPatch) -> None:
 def a_restart_under_the_same_copy_id(patch: pytest.MonkeyPatch) -> None:
     restart = transitions.restart
 
-    def broken(record: ShardRecord, step: Restart, index: Index) -> transitions.Outcome:
+    def broken(record: ShardRecord, step: RestartTransfer, index: Index) -> transitions.Outcome:
         after = restart(record, step, index)
         return after._replace(copy_id=record.copy_id) if isinstance(after, ShardRecord) else after
 
@@ -705,7 +705,7 @@ def writes_after_the_freeze(patch: pytest.MonkeyPatch) -> None:
 
 def a_copy_without_end(patch: pytest.MonkeyPatch) -> None:
     """Never grant a freeze request."""
-    patch.setattr(transitions, "freeze", lambda record, step: transitions.OUT_OF_STEP)
+    patch.setattr(transitions, "freeze", lambda record, step: transitions.TRANSFER_MISMATCH)
 
 
 SHORTCUTS = [
@@ -768,30 +768,30 @@ def test_random_schedules_cover_the_hard_states() -> None:
         "PARKED to SERVING",
         "Configure OK True",
         "Configure OK False",
-        "Configure OLD False",
-        "Configure UNSETTLED False",
-        "Configure NOT_NEXT False",
+        "Configure STALE_CONFIG False",
+        "Configure MIGRATION_IN_PROGRESS False",
+        "Configure CONFIG_OUT_OF_ORDER False",
         "written while it moved",
         "installed with changes",
         "staged row deleted",
         "staging begun again",
         "Freeze OK True",
         "Freeze OK False",
-        "Freeze OLD False",
-        "Freeze OUT_OF_STEP False",
-        "Restart OK True",
-        "Restart OLD False",
-        "Restart OUT_OF_STEP False",
+        "Freeze STALE_CONFIG False",
+        "Freeze TRANSFER_MISMATCH False",
+        "RestartTransfer OK True",
+        "RestartTransfer STALE_CONFIG False",
+        "RestartTransfer TRANSFER_MISMATCH False",
         "Chunk OK True",
         "Chunk OK False",
-        "Chunk OLD False",
-        "Chunk OUT_OF_STEP False",
+        "Chunk STALE_CONFIG False",
+        "Chunk TRANSFER_MISMATCH False",
         "Install OK True",
         "Install OK False",
-        "Install OLD False",
-        "Install OUT_OF_STEP False",
+        "Install STALE_CONFIG False",
+        "Install TRANSFER_MISMATCH False",
         "Drop OK True",
         "Drop OK False",
-        "Drop OLD False",
+        "Drop STALE_CONFIG False",
     ):
         assert seen.get(what, 0) >= 3, (what, seen)

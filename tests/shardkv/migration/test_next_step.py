@@ -17,7 +17,14 @@ from shardkv.migration.plan import (
     owners_since,
 )
 from shardkv.migration.plan import due_steps as due
-from shardkv.protocol.commands import ROWS_DONE, Chunk, Freeze, Install, Restart, changes_cursor
+from shardkv.protocol.commands import (
+    ROWS_DONE,
+    Chunk,
+    Freeze,
+    Install,
+    RestartTransfer,
+    changes_cursor,
+)
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import NO_COPY, CopyId, Generation
@@ -72,7 +79,7 @@ def test_lagging_transfer_restarts_and_finally_freezes() -> None:
     (again,) = todo(N2, ((S0, moving),), changes=101)
     (last,) = todo(N2, ((S0, tired),), changes=101)
     # Compare types too, because commands with equal fields are equal tuples.
-    assert (type(again), again) == (Restart, (S0, N2, CopyId(5)))
+    assert (type(again), again) == (RestartTransfer, (S0, N2, CopyId(5)))
     assert (type(last), last) == (Freeze, (S0, N2, CopyId(5)))
 
 

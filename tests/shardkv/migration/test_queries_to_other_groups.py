@@ -17,7 +17,7 @@ from shardkv.limits import COPIES_MAX
 from shardkv.migration.driver import MigrationDriver, _UnresponsiveGroup
 from shardkv.migration.plan import Pull
 from shardkv.protocol import migration
-from shardkv.protocol.commands import Freeze, Restart
+from shardkv.protocol.commands import Freeze, RestartTransfer
 from shardkv.server.transfer_throttle import TransferThrottle
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -129,8 +129,8 @@ def test_one_dead_destination_member_does_not_restart_a_transfer() -> None:
         asks._peers._leaders[GroupId(2)] = DEAD
         assert isinstance(await asks._freeze_or_restart(freeze), Freeze)
         members.staged = CopyId(0)  # the destination transfers other shards first
-        assert isinstance(await asks._freeze_or_restart(freeze), Restart)
+        assert isinstance(await asks._freeze_or_restart(freeze), RestartTransfer)
         members.staged, members.all_dead = CopyId(7), True
-        assert isinstance(await asks._freeze_or_restart(freeze), Restart)
+        assert isinstance(await asks._freeze_or_restart(freeze), RestartTransfer)
 
     run(main())

@@ -17,7 +17,7 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import Entry, EntryId, EntryKind, GroupId, GroupUuid, Index, Member, Role, Term
 from shardctrler.types import Directory, View, first_config
 from shardkv.node.admin_service import AdminService
-from shardkv.protocol.admin import ChangeMembers, CreateGroup, CreateReplica, Done, MembershipQuery
+from shardkv.protocol.admin import Ack, ChangeMembers, CreateGroup, CreateReplica, MembershipQuery
 from shardkv.protocol.recovery import SUPERSEDED
 from tests.support.builders import (
     N1,
@@ -140,7 +140,7 @@ def test_create_replica_replaces_only_a_replica_without_promises(
     wanted = CreateReplica(G, uuid, 5, BOOT)
 
     if is_replaced:
-        assert run(service_of(host).create_replica(wanted)) == Done()
+        assert run(service_of(host).create_replica(wanted)) == Ack()
         assert host.did == ["dropped", (uuid, 5), "started"]
     else:
         assert refused(service_of(host).create_replica(wanted)) == "ALREADY_EXISTS"

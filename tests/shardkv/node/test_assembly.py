@@ -8,7 +8,7 @@ from typing import TypeVar
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import SimTransport
 from labrpc.transport import Address
@@ -35,7 +35,7 @@ TWO = GroupId(2)
 
 
 def with_cluster(
-    story: Callable[[SimCluster, Clerk, ControllerClient, SimTransport], Awaitable[T]],
+    scenario: Callable[[SimCluster, Clerk, ControllerClient, SimTransport], Awaitable[T]],
     *,
     nodes: int = 4,
     replicas: int = 1,
@@ -46,7 +46,7 @@ def with_cluster(
 
     async def main() -> T:
         cluster = SimCluster(
-            Chance("assembly"), nodes=nodes, groups=2, replicas=replicas, nshards=4
+            RngStreams("assembly"), nodes=nodes, groups=2, replicas=replicas, nshards=4
         )
         await cluster.start()
         clerk, admin = cluster.client()
@@ -55,7 +55,7 @@ def with_cluster(
         async with asyncio.timeout(10):
             while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
-        result = await story(cluster, clerk, admin, stranger)
+        result = await scenario(cluster, clerk, admin, stranger)
         await clerk.close()
         await admin.close()
         return result
@@ -80,7 +80,7 @@ def put(key: bytes, value: bytes, session: int, seq: int, shard: int | None = No
 
 
 def test_frame_gets_one_result_per_operation() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = address_of(cluster, ONE)
@@ -109,7 +109,7 @@ def test_frame_gets_one_result_per_operation() -> None:
             Answer(Code.BAD_COMMAND),
         ]
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
@@ -121,7 +121,7 @@ def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
         writes = tuple(BatchWrite(Op.PUT, key, b"v") for key in keys)
         return encode(Batch(ShardId(place), SessionId(1), 1, 1, writes))
 
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = address_of(cluster, ONE)
@@ -140,7 +140,7 @@ def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
         assert reply.results == (bad, bad, bad, Answer(Code.OK, (1, 2)))
         assert await clerk.get(other) is None
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
     ],
 )
 def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: bytes) -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         with pytest.raises(Refused) as caught:
@@ -162,11 +162,11 @@ def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: by
         assert caught.value.code == "INVALID_ARGUMENT"
         assert await clerk.put(b"k", b"v") == 1, "other clients must be unaffected"
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_wrong_group_reply_has_config_number_and_owner() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         shard = SlotRouting(4)(b"k")
@@ -176,11 +176,11 @@ def test_wrong_group_reply_has_config_number_and_owner() -> None:
 
         assert reply.results == (Answer(Code.WRONG_GROUP, (1, 1)),) * 2
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         leader = address_of(cluster, ONE)
@@ -194,11 +194,11 @@ def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
             else:
                 assert reply.status is Status.NO_SUCH_GROUP
 
-    with_cluster(story, replicas=3)
+    with_cluster(scenario, replicas=3)
 
 
 def test_resigning_leader_redirects_unprocessed_operations() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         leader = cluster.leader(ONE)
@@ -216,11 +216,11 @@ def test_resigning_leader_redirects_unprocessed_operations() -> None:
         assert refused.results == (FailureReason.NOT_LEADER,)
         assert refused.leader is not None and refused.leader.address
 
-    with_cluster(story, replicas=3)
+    with_cluster(scenario, replicas=3)
 
 
 def test_reads_that_overflow_a_reply_are_retried() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         keys = [b"%d" % number for number in range(5)]
@@ -233,11 +233,11 @@ def test_reads_that_overflow_a_reply_are_retried() -> None:
         assert full == [False, False, False, True, True]
         assert await asyncio.gather(*[clerk.get(key) for key in keys]) == [large] * 5
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
@@ -252,11 +252,11 @@ def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
         assert (await ask(stranger, str(node.address), Get(b"k"))).status is Status.ANSWERED
         assert service.operations == 0
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_invalid_shard_pull_returns_specific_error_code() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = Address(address_of(cluster, ONE))
@@ -270,27 +270,27 @@ def test_invalid_shard_pull_returns_specific_error_code() -> None:
             )
             return migration.decode_pull_reply(body).code
 
-        assert await pull(1, 0, 1) is Code.OUT_OF_STEP
-        assert await pull(1, 0, 2) is Code.OUT_OF_STEP
+        assert await pull(1, 0, 1) is Code.TRANSFER_MISMATCH
+        assert await pull(1, 0, 2) is Code.TRANSFER_MISMATCH
         assert await pull(9, 0, 1) is Code.WRONG_GROUP
         assert await pull(1, 9, 1) is Code.BAD_COMMAND
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_the_controller_is_found_from_any_node() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         for name in cluster.nodes:
             client = ControllerClient(stranger, [Address(name)], Random(1))
             assert (await client.newest(timeout=2.0)).config.number == 1
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_a_node_and_the_members_of_a_group_are_registered() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         await asyncio.sleep(5.0)
@@ -300,7 +300,7 @@ def test_a_node_and_the_members_of_a_group_are_registered() -> None:
         assert sorted(directory.nodes) == sorted(cluster.nodes)
         assert [member.node for member in directory.members(ONE)] == cluster.placement[ONE]
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_session_activity_resets_its_idle_timer() -> None:
@@ -317,7 +317,7 @@ def test_session_activity_resets_its_idle_timer() -> None:
 
 @pytest.mark.slow
 def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
@@ -338,7 +338,7 @@ def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
         await idle.close()
         await busy.close()
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 @pytest.mark.release
@@ -349,7 +349,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
     monkeypatch.setattr(idempotency, "RETENTION_MS", 2_000_000)
     monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.PASS_TIME_MS_MAX)
 
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         def names() -> tuple[int, int]:
@@ -379,11 +379,11 @@ def test_idempotency_keys_expire_by_leader_measured_time(
         assert names() == (grown, 0), "a shard without idempotency keys needs no log entries"
         assert await clerk.append(b"k", b"x", once=name) == 2
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_retiring_a_replica_removes_its_listeners() -> None:
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         host, assembly = cluster.nodes["n4"].host, cluster.nodes["n4"].assembly
@@ -400,14 +400,14 @@ def test_retiring_a_replica_removes_its_listeners() -> None:
 
         assert len(assembly.feed._listeners) == listeners
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_replaced_controller_replica_is_closed() -> None:
     """A replica that never took part, such as a removed learner, is dropped to make way for a new
     ID."""
 
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         host, assembly = cluster.nodes["n4"].host, cluster.nodes["n4"].assembly
@@ -426,7 +426,7 @@ def test_replaced_controller_replica_is_closed() -> None:
         assert assembly.controller is not first
         assert first._closed and first._expiry is not None and first._expiry.done()
 
-    with_cluster(story)
+    with_cluster(scenario)
 
 
 def test_shard_transfers_share_one_rate_limit() -> None:
@@ -442,7 +442,7 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
     """A commit needs disk space on a majority. Followers report a full disk in their regular
     frames, and the block lifts automatically. Deletes and reads are always accepted."""
 
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         await clerk.put(b"k", b"v")
@@ -471,7 +471,7 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
         await asyncio.sleep(1)
         assert isinstance(await write(), Answer), "the leader and the other follower are a majority"
         followers[1].disk_space.has_disk_space = False
-        await becomes(FailureReason.NO_ROOM)
+        await becomes(FailureReason.DISK_FULL)
         assert isinstance(await write(Op.DELETE), Answer)
         assert (await ask(stranger, to, Get(b"k"))).results[0] == Row(None, Version(0))
         followers[0].disk_space.has_disk_space = True
@@ -479,17 +479,17 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
         leader.disk_space.has_disk_space = False
         meter = leader.assembly.service.metrics
         done, turned_away = sum(meter.operations), meter.rejected["no_room"]
-        assert await write() is FailureReason.NO_ROOM
+        assert await write() is FailureReason.DISK_FULL
         assert (sum(meter.operations), meter.rejected["no_room"]) == (done, turned_away + 1)
 
-    with_cluster(story, replicas=3, nodes=3)
+    with_cluster(scenario, replicas=3, nodes=3)
 
 
 def test_replica_start_during_node_shutdown_starts_no_tasks() -> None:
     """Nothing would stop the tasks of a replica that is still being created when the node stops
     (B8)."""
 
-    async def story(
+    async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
@@ -512,4 +512,4 @@ def test_replica_start_during_node_shutdown_starts_no_tasks() -> None:
 
         assert ONE not in assembly.groups
 
-    with_cluster(story)
+    with_cluster(scenario)

@@ -7,7 +7,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.sim.loop import run
-from raft.disk.dead_space import Piece
+from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.errors import StorageFailed
 from shardkv.limits import MIB
@@ -56,10 +56,10 @@ class ModelSpace:
         self.surveys += 1
         pairs = enumerate(zip(self.sizes, self.dead, strict=True))
         return SpaceEstimate(
-            [Piece((bytes([n]),), b"", *pair) for n, pair in pairs], self.survey_seconds
+            [SizedRange((bytes([n]),), b"", *pair) for n, pair in pairs], self.survey_seconds
         )
 
-    async def compact(self, piece: Piece) -> int:
+    async def compact(self, piece: SizedRange) -> int:
         if self.error is not None:
             raise self.error
         number = piece.starts[0][0]

@@ -17,7 +17,7 @@ from raft.types import GroupId
 from shardkv.client.recipes import files
 from shardkv.client.recipes.files import Files
 from shardkv.errors import CheckFailed, OutcomeUnknown, VersionMismatch
-from shardkv.file_errors import FileIsThere, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
+from shardkv.file_errors import FileExists, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key
@@ -180,7 +180,7 @@ async def test_an_exclusive_write_does_not_replace_a_file_created_meanwhile(data
         await writer.write(data)
         await store.write(OLD)
 
-        with pytest.raises(FileIsThere):
+        with pytest.raises(FileExists):
             await writer.close()
 
         assert await store.read() == OLD

@@ -30,7 +30,7 @@ class Anonymous:
 
 
 def with_service(
-    directory: Path, story: Callable[[Clerk, grpc.aio.Channel], Awaitable[None]]
+    directory: Path, scenario: Callable[[Clerk, grpc.aio.Channel], Awaitable[None]]
 ) -> None:
     async def main() -> None:
         async with aio.open(directory / "store") as clerk:
@@ -40,7 +40,7 @@ def with_service(
             await server.start()
             try:
                 async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-                    await story(clerk, channel)
+                    await scenario(clerk, channel)
             finally:
                 await server.stop(None)
 
@@ -72,18 +72,18 @@ def test_errors_have_the_stable_type_of_the_http_api(tmp_path: Path) -> None:
         (kv.DeleteRangeRequest(), "INVALID_ARGUMENT", "bad-request"),
     ]
 
-    async def story(clerk: Clerk, channel: grpc.aio.Channel) -> None:
+    async def scenario(clerk: Clerk, channel: grpc.aio.Channel) -> None:
         await clerk.put("k", "text", idempotency_key="r")
 
         found = [(request, *await error_of(channel, request)) for request, _, _ in expected]
 
         assert found == expected
 
-    with_service(tmp_path, story)
+    with_service(tmp_path, scenario)
 
 
 def test_a_write_with_a_safety_option_in_its_metadata_is_rejected(tmp_path: Path) -> None:
-    async def story(clerk: Clerk, channel: grpc.aio.Channel) -> None:
+    async def scenario(clerk: Clerk, channel: grpc.aio.Channel) -> None:
         version = await clerk.put("k", "old")
         for request, key in (
             (kv.DeleteRangeRequest(prefix=b"k"), "dry_run"),
@@ -95,4 +95,4 @@ def test_a_write_with_a_safety_option_in_its_metadata_is_rejected(tmp_path: Path
             assert error == ("INVALID_ARGUMENT", "bad-request")
         assert await clerk.get_row("k") == (b"old", version)
 
-    with_service(tmp_path, story)
+    with_service(tmp_path, scenario)

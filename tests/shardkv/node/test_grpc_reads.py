@@ -16,16 +16,16 @@ from shardkv.node.grpc_kv import TypedService
 SECONDS = 5.0
 
 
-def run_scenario(tmp_path: Path, story: Callable[[TypedService], Awaitable[None]]) -> None:
+def run_scenario(tmp_path: Path, scenario: Callable[[TypedService], Awaitable[None]]) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as clerk:
-            await story(TypedService(lambda: clerk, lambda: None))  # type: ignore[arg-type, return-value]
+            await scenario(TypedService(lambda: clerk, lambda: None))  # type: ignore[arg-type, return-value]
 
     asyncio.run(main())
 
 
 def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         put = await service.put(kv.PutRequest(key=b"k", value=b"v", session=""), SECONDS)
         assert put.version == 1
         assert put.session
@@ -37,11 +37,11 @@ def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> No
         plain = await service.get(kv.GetRequest(key=b"k"), SECONDS)
         assert plain.session == "", "a request without a session gets no token"
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         for key in (b"a", b"b/1", b"b/2", b"c", b"d"):
             await service.put(kv.PutRequest(key=key, value=key), SECONDS)
         request = kv.ListRangeRequest(end=b"d", reverse=True, delimiter=b"/", limit=2)
@@ -57,11 +57,11 @@ def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
         ):
             assert (await service.count(asked, SECONDS)).count == count
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_lists_come_in_pages(tmp_path: Path) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         keys = [b"key %d" % number for number in range(5)]
         for key in keys:
             await service.put(kv.PutRequest(key=key, value=key), SECONDS)
@@ -77,7 +77,7 @@ def test_lists_come_in_pages(tmp_path: Path) -> None:
         assert [row.key for row in after.rows] == keys[4:]
         assert not after.rows[0].HasField("value"), "only keys were requested"
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def operation(key: bytes, **write: Any) -> kv.BatchOperation:
@@ -85,7 +85,7 @@ def operation(key: bytes, **write: Any) -> kv.BatchOperation:
 
 
 def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         asked = [
             operation(b"{t}a", put=b"1", if_version=0),
             operation(b"{t}b", append=b"2"),
@@ -116,11 +116,11 @@ def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
         assert caught.value.code == "FAILED_PRECONDITION"
         assert (await service.get(kv.GetRequest(key=b"{t}b"), SECONDS)).value == b"2"
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         assert (await service.add(kv.AddRequest(key=b"stock", number=3), SECONDS)).number == 3
         assert (await service.add(kv.AddRequest(key=b"visits"), SECONDS)).number == 1
         order = kv.TransactRequest(
@@ -157,13 +157,13 @@ def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="operation 0 of the batch"):
             await service.batch(kv.BatchRequest(operations=[operation(b"a", add=1)]), SECONDS)
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
     """By default, gRPC rejects messages larger than 4 MiB."""
 
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         keys = [b"%d" % number for number in range(5)]
         for key in keys:
             await service.put(kv.PutRequest(key=key, value=bytes(900_000)), SECONDS)
@@ -179,7 +179,7 @@ def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> N
                 sizes.append(reply.ByteSize())
         assert len(sizes) == len(keys) and max(sizes) < 2**20
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_watch_splits_backlog_for_slow_client_across_messages(
@@ -187,7 +187,7 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
 ) -> None:
     """The changes pile up while the client reads nothing."""
 
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         keys = [b"%d" % number for number in range(5)]
         watching = cast(AsyncGenerator[kv.WatchReply, None], service.watch(kv.WatchRequest()))
         async with aclosing(watching) as replies:
@@ -202,13 +202,13 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
                 changed += [change.key for change in reply.changes]
         assert sorted(changed) == keys
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     """A client in another language retries like this after DEADLINE_EXCEEDED."""
 
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         paid = kv.AppendRequest(key=b"log", value=b"paid ", request_id="order-4711")
         for _ in range(3):
             assert (await service.append(paid, SECONDS)).version == 1
@@ -231,7 +231,7 @@ def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
         assert caught.value.code == "FAILED_PRECONDITION"
         assert (await service.get(kv.GetRequest(key=b"log"), SECONDS)).value == b"paid "
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.slow
@@ -264,10 +264,10 @@ def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_invalid_request_returns_invalid_argument(tmp_path: Path, request_: Any, why: str) -> None:
-    async def story(service: TypedService) -> None:
+    async def scenario(service: TypedService) -> None:
         name = type(request_).__name__.removesuffix("Request").lower()
         with pytest.raises(Refused, match=why) as caught:
             await getattr(service, name)(request_, SECONDS)
         assert caught.value.code == "INVALID_ARGUMENT"
 
-    run_scenario(tmp_path, story)
+    run_scenario(tmp_path, scenario)

@@ -35,7 +35,7 @@ async def outcome(read):
 
 @pytest.mark.slow
 def test_every_node_answers_as_the_ordinary_client_does(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         ordinary, _ = world.cluster.client()
         values = {b"key %d" % n: b"%d" % n for n in range(300)}  # more than fit into one frame
         values |= {b"{large}%d" % n: bytes([n]) * VALUE_BYTES_MAX for n in range(5)}  # or one reply
@@ -50,13 +50,13 @@ def test_every_node_answers_as_the_ordinary_client_does(tmp_path: Path) -> None:
         for front in world.fronts:
             assert await read_all(front.clerk) == expected
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_the_leader_sends_no_frame_and_counts_the_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front = leading(world)
         await front.clerk.put("key", "value")
         meter = front.node.assembly.service.metrics
@@ -69,14 +69,14 @@ def test_the_leader_sends_no_frame_and_counts_the_read(
         assert row.value == b"value"
         assert sum(meter.operations) == before + 1
 
-    with_world(tmp_path, story, fronts=3, joined=1)
+    with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
 @pytest.mark.parametrize("timeout", [0.1, TIMEOUT_SECONDS_MIN, 3.0])
 def test_a_leader_without_a_quorum_answers_no_read_and_fails_in_time(
     tmp_path: Path, timeout: float
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front, loop = leading(world), asyncio.get_running_loop()
         await front.clerk.put("key", "old")
         await front.clerk.get("key", timeout=SECONDS)
@@ -91,13 +91,13 @@ def test_a_leader_without_a_quorum_answers_no_read_and_fails_in_time(
 
         await asyncio.gather(*(read(n * 0.05) for n in range(30)))
 
-    with_world(tmp_path, story, fronts=3, joined=1)
+    with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
 def test_a_read_does_not_share_a_barrier_that_began_before_it(tmp_path: Path) -> None:
     """The leader may have been deposed since that barrier's heartbeats were answered."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         front, network = leading(world), world.cluster.network
         await front.clerk.put("key", "old")
         await asyncio.sleep(0.01)
@@ -113,11 +113,11 @@ def test_a_read_does_not_share_a_barrier_that_began_before_it(tmp_path: Path) ->
             await front.clerk.get("key", timeout=2.0)
         assert await first == b"old"
 
-    with_world(tmp_path, story, fronts=3, joined=1)
+    with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
 def test_no_read_is_stale_while_the_shard_moves_back_and_forth(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         writer, controller = world.cluster.client()
         acknowledged = await writer.put("key", "0")
         shard: ShardId = SlotRouting(world.cluster.nshards)(b"key")
@@ -141,13 +141,13 @@ def test_no_read_is_stale_while_the_shard_moves_back_and_forth(tmp_path: Path) -
             await asyncio.sleep(0.01)
         await asyncio.gather(moving, reading)
 
-    with_world(tmp_path, story, fronts=3)
+    with_world(tmp_path, scenario, fronts=3)
 
 
 def test_a_cancelled_read_leaves_the_others_and_a_closed_client_reads_nothing(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         clerk = leading(world).clerk
         await clerk.put("key", "value")
         reads = [asyncio.ensure_future(clerk.get("key", timeout=SECONDS)) for _ in range(3)]
@@ -160,4 +160,4 @@ def test_a_cancelled_read_leaves_the_others_and_a_closed_client_reads_nothing(
         with pytest.raises(Closed):
             await clerk.get("key", timeout=SECONDS)
 
-    with_world(tmp_path, story, fronts=3, joined=1)
+    with_world(tmp_path, scenario, fronts=3, joined=1)

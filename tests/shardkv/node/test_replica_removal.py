@@ -42,7 +42,7 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
     """A node may replace its replica of a group just as the other nodes report that the old one was
     removed. Only the old replica may be deleted, not its successor."""
 
-    async def story(exchanged: bool) -> list[GroupId]:
+    async def scenario(exchanged: bool) -> list[GroupId]:
         host = SimpleNamespace(node="n1", replicas={G1: replica(2)})
         nodes = {"n2": NodeAddresses("n2:1", "n2:2")}
         feed = SimpleNamespace(view=SimpleNamespace(directory=Directory(1, {}, nodes)))
@@ -65,8 +65,8 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
         assert others.queried[0] == 2
         return retired
 
-    assert run(story(exchanged=False)) == [G1]
-    assert run(story(exchanged=True)) == []
+    assert run(scenario(exchanged=False)) == [G1]
+    assert run(scenario(exchanged=True)) == []
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
     ],
 )
 def test_only_an_unused_replica_of_a_discarded_group_is_deleted(record, is_unused, is_deleted):
-    async def story() -> bool:
+    async def scenario() -> bool:
         host = SimpleNamespace(node="n1", replicas={G1: replica(1)})
         directory = Directory(1, {} if record is None else {G1: record})
         feed = SimpleNamespace(view=SimpleNamespace(directory=directory))
@@ -93,4 +93,4 @@ def test_only_an_unused_replica_of_a_discarded_group_is_deleted(record, is_unuse
         await removal.close()
         return not host.replicas
 
-    assert run(story()) is is_deleted
+    assert run(scenario()) is is_deleted

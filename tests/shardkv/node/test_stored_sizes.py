@@ -22,7 +22,7 @@ def near(size: int) -> object:
 
 
 def test_every_replica_reports_its_shards_and_the_size_follows_a_move() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         source = GroupId(world.leader_of(1)[0])
         (target,) = set(world.cluster.gids) - {source}
         nodes = [node.assembly for node in world.cluster.nodes.values() if node.assembly]
@@ -45,11 +45,11 @@ def test_every_replica_reports_its_shards_and_the_size_follows_a_move() -> None:
             assert node.stored_bytes(target)[1] == near(100_000)
             assert 1 not in node.stored_bytes(source)
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_estimates_are_cached_and_a_slow_disk_is_asked_in_turns() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         gid = GroupId(world.leader_of(0)[0])
         server = world.cluster.servers(gid)[0]
         first, second = [s for s in range(SHARDS) if server.machine.serves(ShardId(s))]
@@ -70,7 +70,7 @@ def test_estimates_are_cached_and_a_slow_disk_is_asked_in_turns() -> None:
         assert sizes.latest() == {first: near(0), second: near(0)}
         assert sizes.latest() == {first: near(0), second: near(50_000)}
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.slow

@@ -122,7 +122,7 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
 
 
 def on_three_nodes(
-    directory: Path, story: Callable[[list[str], Recorder], Awaitable[None]]
+    directory: Path, scenario: Callable[[list[str], Recorder], Awaitable[None]]
 ) -> None:
     for name in NAMES:
         node_directory.create(directory / name, cluster=CLUSTER, settings={"node": name})
@@ -130,7 +130,7 @@ def on_three_nodes(
     async def main() -> None:
         recorder = Recorder("nodes", on=False)  # a node traces only what a client samples
         async with three_nodes(directory, recorder) as endpoints:
-            await story(endpoints, recorder)
+            await scenario(endpoints, recorder)
 
     asyncio.run(main())
 
@@ -145,12 +145,12 @@ async def until(condition: Callable[[], bool]) -> None:
 def test_traces_of_writes_across_clerk_leader_and_followers(tmp_path: Path) -> None:
     """One cluster runs unsampled requests, then one traced write, then many concurrent ones."""
 
-    async def story(endpoints: list[str], recorder: Recorder) -> None:
+    async def scenario(endpoints: list[str], recorder: Recorder) -> None:
         for part in (what_no_clerk_samples, one_write, concurrent_writes):
             await part(endpoints, recorder)
             recorder.exporter.clear()
 
-    on_three_nodes(tmp_path, story)
+    on_three_nodes(tmp_path, scenario)
 
 
 async def one_write(endpoints: list[str], recorder: Recorder) -> None:

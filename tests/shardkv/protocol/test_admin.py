@@ -28,14 +28,14 @@ STATUS = NodeStatus(
     "message",
     [
         STATUS,
-        admin.Nothing(),
-        admin.Done(),
+        admin.Empty(),
+        admin.Ack(),
         admin.CreateGroup(0, 5),
         admin.GroupCreated(b"u" * 16),
         admin.CreateReplica(1, b"u" * 16, 2, 5),
         admin.ChangeMembers(1, b"u" * 16, (("n2", "h:2"), ("n3", "h:3")), (4,)),
-        admin.MembersChanging((2, 3)),
-        admin.Transfer(1, b"u" * 16, 2),
+        admin.MemberChangeStarted((2, 3)),
+        admin.TransferLeadership(1, b"u" * 16, 2),
         admin.MembershipQuery(1, b"u" * 16, 2),
         admin.MembershipStatus("removed"),
     ],
@@ -64,7 +64,7 @@ def test_decode_error_names_the_invalid_field(fields: object, said: str) -> None
 
 def test_another_format_is_refused() -> None:
     with pytest.raises(BadAdmin, match="expected a message of format 1"):
-        admin.decode(admin.Nothing, msgpack.packb([2, []]))
+        admin.decode(admin.Empty, msgpack.packb([2, []]))
 
 
 def test_corrupt_message_raises_only_bad_admin() -> None:

@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol import admin
@@ -54,17 +54,17 @@ def test_the_known_fields_of_a_reply_are_validated(fields: list[Any], message: s
 
 def test_a_plain_tuple_in_a_reply_has_a_fixed_length() -> None:
     with pytest.raises(admin.BadAdmin, match="must have 2 items"):
-        admin.decode_reply(admin.Beat, packed(["n1", 1, 1, 1, 1, [[1, 2, 3]], []]))
+        admin.decode_reply(admin.NodeHeartbeat, packed(["n1", 1, 1, 1, 1, [[1, 2, 3]], []]))
 
 
 @pytest.mark.parametrize("fields", [CHANGE[:-1], [*CHANGE, 0]], ids=["missing", "unknown"])
 def test_a_request_must_have_exactly_its_fields(fields: list[Any]) -> None:
-    async def change(_: admin.ChangeMembers) -> admin.Done:
-        return admin.Done()
+    async def change(_: admin.ChangeMembers) -> admin.Ack:
+        return admin.Ack()
 
     async def main() -> None:
         handler = admin.rpc_handler(admin.ChangeMembers, change)
-        assert await handler(packed(CHANGE)) == admin.encode(admin.Done())
+        assert await handler(packed(CHANGE)) == admin.encode(admin.Ack())
         with pytest.raises(Refused, match="ChangeMembers must have 5 fields"):
             await handler(packed(fields))
 
@@ -76,7 +76,7 @@ def test_a_caller_accepts_the_reply_of_a_newer_node() -> None:
         return packed([1, 2, 3, 4, "new"])
 
     async def main() -> admin.NodeStorage:
-        cluster = SimCluster(Chance("replies"), nodes=2, groups=1, replicas=1)
+        cluster = SimCluster(RngStreams("replies"), nodes=2, groups=1, replicas=1)
         await cluster.start()
         caller, callee = cluster.nodes["n1"].transport, cluster.nodes["n2"].transport
         assert caller is not None and callee is not None

@@ -221,7 +221,7 @@ def test_shard_transfer_messages_round_trip() -> None:
     reply = migration.TakeoverReply(True, 4, CopyId(5), "host:1")
     chunk = Chunk(ShardId(2), ConfigNumber(3), CopyId(4), b"", b"dk", ((b"da", b"v"),))
     given = migration.PullReply(chunk, encode(chunk), Code.OK, 5, 6, 7, "host:1")
-    refused = migration.PullReply(code=Code.OUT_OF_STEP)
+    refused = migration.PullReply(code=Code.TRANSFER_MISMATCH)
 
     assert migration.decode_pull(migration.encode_pull(pull)) == pull
     assert migration.decode_takeover(migration.encode_takeover(settled)) == settled

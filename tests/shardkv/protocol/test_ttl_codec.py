@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument, TtlOutOfRange
 from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.commands import At, Expire, RenewTtls, TtlCommand, check_ttl
+from shardkv.protocol.commands import ExpireKeys, RenewTtls, TtlCommand, WithShardTimes, check_ttl
 from shardkv.types import SessionId, Version
 
 S1, S2 = ShardId(1), ShardId(2)
@@ -18,10 +18,10 @@ S1, S2 = ShardId(1), ShardId(2)
 @pytest.mark.parametrize(
     "command",
     [
-        At(((S1, 5), (S2, 7)), 0, b"command"),
-        At((), 1_700_000_000_000, b"command"),
-        Expire(S1, 7, 0, 0, (b"a", b"\xff")),
-        Expire(S1, INTEGER_MAX, 1, EXPIRE_KEYS_MAX),
+        WithShardTimes(((S1, 5), (S2, 7)), 0, b"command"),
+        WithShardTimes((), 1_700_000_000_000, b"command"),
+        ExpireKeys(S1, 7, 0, 0, (b"a", b"\xff")),
+        ExpireKeys(S1, INTEGER_MAX, 1, EXPIRE_KEYS_MAX),
         RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(INTEGER_MAX)))),
         RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(0))), (0, None), SessionId(7), 2, 1),
     ],

@@ -25,7 +25,7 @@ from shardkv.protocol.recovery import (
 from shardkv.protocol.views import PAGE, Page, encode_page
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choose_survivor
-from shardkv.recovery.recover_group import Recoverer
+from shardkv.recovery.recover_group import RecoveryProcedure
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
 
@@ -68,7 +68,7 @@ def test_one_superseded_replica_marks_its_whole_incarnation() -> None:
 
     async def planned(nodes: Nodes, *directories: SurvivingReplica) -> Assessment:
         places = {one.node: one.node for one in (silenced, other)}
-        recoverer = Recoverer(cast(Any, nodes), places, Random(1), print)
+        recoverer = RecoveryProcedure(cast(Any, nodes), places, Random(1), print)
         return await recoverer.plan(0, None, directories)
 
     for found in (run(planned(Nodes(silenced, other))), run(planned(Nodes(silenced), other))):
@@ -90,7 +90,7 @@ def test_one_superseded_replica_marks_its_whole_incarnation() -> None:
     ],
 )
 def test_recovery_is_refused_while_two_incarnations_lead(
-    step: Callable[[Recoverer], Any],
+    step: Callable[[RecoveryProcedure], Any],
 ) -> None:
     """n1 and n2 are lost, and the controller is recovered from n3. They then return, and n1 leads
     the old incarnation. If the operator now grows the new one onto all three nodes, it is ambiguous
@@ -101,7 +101,7 @@ def test_recovery_is_refused_while_two_incarnations_lead(
 
     async def main() -> None:
         names = {name: name for name in ("n1", "n2", "n3")}
-        recoverer = Recoverer(cast(Any, nodes), names, Random(1), lambda _: None)
+        recoverer = RecoveryProcedure(cast(Any, nodes), names, Random(1), lambda _: None)
         with pytest.raises(
             RecoveryRefused, match=r"n1 .* and n3 .* lead two different incarnations of group 0"
         ):
@@ -129,7 +129,7 @@ def test_controller_recovery_requires_its_missed_history(
     nodes = Nodes(left("n1", OLD, 1), newest=newest)
 
     async def main() -> None:
-        recoverer = Recoverer(cast(Any, nodes), {"n1": "n1"}, Random(1), lambda _: None)
+        recoverer = RecoveryProcedure(cast(Any, nodes), {"n1": "n1"}, Random(1), lambda _: None)
         with pytest.raises((RecoveryRefused, Refused), match=error):
             await recoverer.apply(cast(Any, None), 0, deadline=60.0)
 

@@ -21,7 +21,7 @@ from shardkv.protocol.recovery import (
     RETIRE,
     SURVIVOR,
     RecreateGroup,
-    Retire,
+    RetireReplica,
     SurvivingReplica,
 )
 from shardkv.recovery.service import ALONE_SECONDS, LEADS_SECONDS, RecoveryService
@@ -33,7 +33,7 @@ DECIDED = View(
     Directory(2, {G1: GroupRecord(NEW, 0, (GroupMember("n1", "n1:1"),))}),  # type: ignore[arg-type]
 )
 COMMANDS = [
-    pytest.param(RETIRE, Retire(1, BOOT, OLD, 2), id="delete what it holds"),
+    pytest.param(RETIRE, RetireReplica(1, BOOT, OLD, 2), id="delete what it holds"),
     pytest.param(RECREATE_GROUP, RecreateGroup(1, BOOT, OLD, 2, 9, 1, NEW), id="be born again"),
 ]
 
@@ -173,7 +173,7 @@ def test_retiring_controller_replica_needs_a_newer_incarnation(
         world = World()
         world.elsewhere = elsewhere
         world.host.replicas = {CONTROLLER: Held(OLD, 1004, CONTROLLER)}
-        told = world.told(RETIRE, Retire(0, BOOT, OLD, 1004))
+        told = world.told(RETIRE, RetireReplica(0, BOOT, OLD, 1004))
 
         if goes:
             await told

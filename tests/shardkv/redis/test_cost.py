@@ -12,7 +12,7 @@ from shardkv.client.engine.leader_link import GATHER_ITERATIONS_MAX, LeaderLink
 from shardkv.client.engine.operation import Pending
 from shardkv.redis.data.replies import encode
 from shardkv.redis.parsing import Parser, single_get_or_set
-from tests.support.redis_cluster import Client, World, played
+from tests.support.redis_cluster import Client, World, run_with_gateways
 
 CONNECTIONS = 32
 COMMANDS = {"GET {k}%d": "v", "SET {k}%d v": "OK"}
@@ -70,7 +70,7 @@ def test_connections_share_frames(
         assert {await client.next() for client in clients} == {COMMANDS[command]}
         assert frames == expected
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.quick_cases(1)
@@ -104,7 +104,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
 
         assert replies == {COMMANDS[command]}
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
     assert CONNECTIONS <= len(calls) <= CALLS_MAX[command[:3]] * CONNECTIONS, sorted(set(calls))
     assert not scheduled

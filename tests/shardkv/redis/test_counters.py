@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
@@ -35,7 +35,7 @@ def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
         assert replies == [NOT_AN_INTEGER] * clients
         assert await world.kv.get("n") == b"007"
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.slow
@@ -60,7 +60,7 @@ def test_gateways_that_share_a_counter_stop_conflicting() -> None:
         assert sorted(total for each in sums for total in each) == [*range(1, 201)]
         assert len(sent) < 300
 
-    played(scenario, gateways=4)
+    run_with_gateways(scenario, gateways=4)
 
 
 @pytest.mark.slow
@@ -88,4 +88,4 @@ def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
             await asyncio.gather(*map(increment, range(20)))
         assert not unchecked
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.errors import VersionMismatch
 from shardkv.redis.outages import GRACE_SECONDS, OUTAGE_SECONDS
-from tests.support.redis_cluster import Client, World, played, story
+from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 
 pytestmark = pytest.mark.slow
 EXTENSION_SECONDS = 10.0
@@ -53,7 +53,7 @@ def test_a_push_that_times_out_before_its_round_gets_tryagain_and_never_runs(
         assert await worker.next() == "a"
         assert await producer.ask("LRANGE q 0 -1") == ["b"]
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("shares_round", [False, True])
@@ -80,7 +80,7 @@ def test_a_push_that_times_out_in_its_round_gets_outcomeunknown(
         assert reply.startswith("OUTCOMEUNKNOWN")
         assert await producer.ask("LRANGE q 0 -1") == (["b", "c"] if shares_round else ["a"])
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 def test_a_large_round_extends_the_deadline_of_its_requests(
@@ -96,7 +96,7 @@ def test_a_large_round_extends_the_deadline_of_its_requests(
 
         assert (await reply_after(client, seconds)).startswith("OUTCOMEUNKNOWN")
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed(
@@ -115,7 +115,7 @@ def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed
 
         assert await world.client().ask("EXISTS h") == 0
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 def test_a_waiting_command_that_loses_every_conflict_gets_tryagain_at_the_timeout(
@@ -138,7 +138,7 @@ def test_a_waiting_command_that_loses_every_conflict_gets_tryagain_at_the_timeou
         assert (await client.next(0.4)).startswith("TRYAGAIN")
         assert await client.ask("EXISTS h") == 0
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 async def client_of_a_dead_cluster(world: World) -> Client:
@@ -151,7 +151,7 @@ async def client_of_a_dead_cluster(world: World) -> Client:
     return client
 
 
-@story
+@gateway_test
 async def test_a_fast_path_increment_gets_tryagain_at_the_store_timeout(world: World) -> None:
     client = await client_of_a_dead_cluster(world)
 
@@ -161,7 +161,7 @@ async def test_a_fast_path_increment_gets_tryagain_at_the_store_timeout(world: W
     assert reply.startswith("TRYAGAIN")
 
 
-@story
+@gateway_test
 async def test_a_fast_path_read_starts_its_deadline_after_the_store_timeout(world: World) -> None:
     client = await client_of_a_dead_cluster(world)
     timeout = world.account().batcher.executor.timeout
@@ -189,4 +189,4 @@ def test_a_fast_path_command_that_its_client_abandons_frees_its_capacity(command
 
         assert (budget.operations, budget.size) == (0, 0)
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)

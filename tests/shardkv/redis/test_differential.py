@@ -247,7 +247,7 @@ class Asked(NamedTuple):
         return is_alike(self.words[0], plain(self.words, self.real), plain(self.words, self.ours))
 
 
-async def played(directory: Path, seed: int, rounds: int) -> AsyncIterator[list[Asked]]:
+async def compared_servers(directory: Path, seed: int, rounds: int) -> AsyncIterator[list[Asked]]:
     """Yield each round's history, from empty stores to its end or its first difference."""
     async with AsyncExitStack() as stack:
         port = stack.enter_context(real_server(directory))
@@ -266,7 +266,7 @@ async def played(directory: Path, seed: int, rounds: int) -> AsyncIterator[list[
 
 
 async def _round(writer: Writer, group: str, real: Wire, ours: Sequence[Wire]) -> list[Asked]:
-    story: list[Asked] = []
+    scenario: list[Asked] = []
     for each in (real, ours[0]):
         await each.ask("zadd", "t1", *[word for member in MEMBERS for word in ("0", member)])
     rng = writer.rng
@@ -279,10 +279,10 @@ async def _round(writer: Writer, group: str, real: Wire, ours: Sequence[Wire]) -
         if is_multi and isinstance(wanted[-1], list) and isinstance(got[-1], list):
             sent, wanted, got = some, wanted[-1], got[-1]
         for asked in map(Asked, sent, wanted, got):
-            story.append(asked)
+            scenario.append(asked)
             if not asked.is_alike:
-                return story
-    return story
+                return scenario
+    return scenario
 
 
 def _is_unforeseen(words: Sequence[str]) -> bool:
@@ -316,11 +316,11 @@ def test_random_commands_match_real_redis(
 
     async def play() -> None:
         done: set[str] = set()
-        async with aclosing(played(tmp_path, 1, 30)) as stories:
-            async for story in stories:
-                before = "\n".join(" ".join(map(repr, asked.words)) for asked in story[:-1])
-                assert story[-1].is_alike, f"{story[-1]}\nafter\n{before}"
-                done |= {asked.words[0] for asked in story if not is_error(asked.real)}
+        async with aclosing(compared_servers(tmp_path, 1, 30)) as scenarios:
+            async for scenario in scenarios:
+                before = "\n".join(" ".join(map(repr, asked.words)) for asked in scenario[:-1])
+                assert scenario[-1].is_alike, f"{scenario[-1]}\nafter\n{before}"
+                done |= {asked.words[0] for asked in scenario if not is_error(asked.real)}
         assert len(done) > 130, "most commands did more than refuse"
 
     asyncio.run(play())
@@ -329,11 +329,11 @@ def test_random_commands_match_real_redis(
 async def main(seed: int, rounds: int) -> None:
     count, texts = 0, {}
     with tempfile.TemporaryDirectory() as directory:
-        async for story in played(Path(directory), seed, rounds):
-            count += len(story)
-            if not story[-1].is_alike:
-                print("DIFFERS", story[-1])
-            for asked in story:
+        async for scenario in compared_servers(Path(directory), seed, rounds):
+            count += len(scenario)
+            if not scenario[-1].is_alike:
+                print("DIFFERS", scenario[-1])
+            for asked in scenario:
                 if is_error(asked.real) and is_error(asked.ours) and asked.real != asked.ours:
                     texts[asked.words[0], asked.real.value[:25], asked.ours.value[:25]] = asked
     for _, asked in sorted(texts.items()):

@@ -1,6 +1,6 @@
 """Tests Redis commands on keys that hold files."""
 
-from tests.support.redis_cluster import World, story
+from tests.support.redis_cluster import World, gateway_test
 
 
 async def write_file(world: World, key: str) -> None:
@@ -8,7 +8,7 @@ async def write_file(world: World, key: str) -> None:
         await file.write(b"content")
 
 
-@story
+@gateway_test
 async def test_generic_commands_treat_a_file_as_a_key_of_its_own_type(world: World) -> None:
     client = world.client()
     await write_file(world, "file")

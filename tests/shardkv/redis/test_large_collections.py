@@ -10,7 +10,7 @@ from shardkv.redis import committer, evaluation, row_reader, segment_gc
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.values import pack_effects
 from shardkv.redis.segment_export import SegmentExporter
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed, use_tiny_segments
 
 MEMBERS = [f"{at:04}" for at in range(600)]
@@ -38,7 +38,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
         monkeypatch.setattr(row_reader.RowReader, "_read_segment", counted)
         assert len(await world.client(1).ask("SRANDMEMBER s 4")) == 4
 
-    played(scenario)
+    run_with_gateways(scenario)
     assert 0 < len(reads) <= 4 * 4  # The tree has four levels of segments.
 
 
@@ -54,7 +54,7 @@ def test_many_pops_in_one_transaction_read_ahead(name: str, step: int) -> None:
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_a_collection_with_the_longest_name_grows(world: World) -> None:
     client, items = world.client(), ["x" * 20_000] * 3
     keys = ["k" * (KEY_BYTES_MAX - 1) + end for end in "ab"]
@@ -80,7 +80,7 @@ def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.Monk
         assert not [row.key async for row in world.kv._internals.list_stored(b"{")]
 
     monkeypatch.setattr(committer, "DROPPED_MAX", 2)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
@@ -124,7 +124,7 @@ def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
-@story
+@gateway_test
 async def test_export_is_consistent_while_the_collection_changes(world: World) -> None:
     client, exported = world.client(), {}
     await client.ask(["RPUSH", "q", *MEMBERS[:300]])
@@ -144,7 +144,7 @@ async def test_export_is_consistent_while_the_collection_changes(world: World) -
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
-@story
+@gateway_test
 async def test_a_read_never_returns_a_stale_cached_collection(world: World) -> None:
     reader, writer = world.client(), world.client(1)
     await writer.ask(["ZADD", "z", *[word for member in MEMBERS for word in ("1", member)]])
@@ -174,7 +174,7 @@ async def test_a_read_never_returns_a_stale_cached_collection(world: World) -> N
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
-@story
+@gateway_test
 async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
     reader, writer = world.client(), world.client(1)
     await reader.ask(["RPUSH", "q", *MEMBERS[:100]])
@@ -200,12 +200,12 @@ def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
 
         assert await reader.ask(command) in ([], 0)
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.slow
 @pytest.mark.patches
-@story
+@gateway_test
 async def test_a_cached_head_is_validated_in_the_request_for_its_segment(world: World) -> None:
     reader, kv = world.client(1), world.account(1).kv
     await world.client().ask(["RPUSH", "q", *[member * 25 for member in MEMBERS]])

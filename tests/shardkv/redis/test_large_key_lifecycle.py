@@ -12,7 +12,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_large import (
     ADD,
     KINDS,
@@ -64,7 +64,7 @@ def test_replacing_a_key_that_the_gateway_has_used_frees_its_segments(way: str) 
             leaking += [command] * bool(await leaked(world.kv))
         assert not leaking
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("command", ["DEL k", "SET k v"])
@@ -79,7 +79,7 @@ def test_a_gateway_remembers_a_large_key_whose_value_it_has_not_cached(command: 
             await other.ask(command)
             assert not await leaked(world.kv), use
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -101,7 +101,7 @@ def test_a_ttl_follows_a_large_key_until_it_expires(kind: str) -> None:
         assert not await leaked(world.kv)
         assert await members(one, kind, "kept") == [*MEMBERS, "new"]
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 GENERIC = """RENAME k k|RENAME k k|RENAMENX k k|COPY k k|COPY k k REPLACE|COPY k k DB d REPLACE
@@ -166,7 +166,7 @@ def test_generic_commands_on_large_keys_reply_as_redis_does(
     options = {"protocol": 2, "decode_responses": True, "single_connection_client": True}
     with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port, **options) as real:
         real.response_callbacks.clear()
-        played(scenario, seed=seed)
+        run_with_gateways(scenario, seed=seed)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -197,10 +197,10 @@ def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str)
         assert await members(other, kind, "k") == [*MEMBERS, "new"]
         assert not await leaked(world.kv)
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_watched_increments_of_a_large_hash_are_not_lost(world: World) -> None:
     await fill(world.client(), "hash", "k")
 
@@ -261,10 +261,10 @@ def test_blocked_clients_get_each_element_of_a_large_key_once(
             assert (await producer.ask("XPENDING k g"))[0] == len(MEMBERS)
         assert not await leaked(world.kv)
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_xread_follows_a_large_stream_that_is_being_trimmed(world: World) -> None:
     producer, reader = world.client(), world.client(1)
     await fill(producer, "stream", "k")
@@ -281,7 +281,7 @@ async def test_xread_follows_a_large_stream_that_is_being_trimmed(world: World) 
     assert not await leaked(world.kv)
 
 
-@story
+@gateway_test
 async def test_missing_segment_gives_an_error_and_del_still_works(
     world: World,
 ) -> None:

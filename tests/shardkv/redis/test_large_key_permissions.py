@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.access.table import User
 from shardkv.access.tokens import Credential
-from shardkv.errors import NotLoggedIn
+from shardkv.errors import Unauthenticated
 from shardkv.protocol.access import Identity
 from shardkv.redis import segment_gc
 from shardkv.redis.accounts import StoreSession
@@ -50,7 +50,7 @@ class Users:
         self, credential: Credential
     ) -> AsyncIterator[tuple[StoreSession, Identity]]:
         if credential.name not in self._users:
-            raise NotLoggedIn
+            raise Unauthenticated
 
         async def who(is_used: bool) -> Identity:
             now = self._users[credential.name]
@@ -70,12 +70,12 @@ class Users:
         return client
 
 
-def play(story: Callable[[Users], Awaitable[None]]) -> None:
+def play(scenario: Callable[[Users], Awaitable[None]]) -> None:
     async def main(cluster: AuthorizedCluster) -> None:
         users = Users(cluster)
         await users.gateway.accounts.check_cluster()
         try:
-            await story(users)
+            await scenario(users)
         finally:
             for connection in [*users.gateway.connections.values()]:
                 connection.abort()
@@ -87,7 +87,7 @@ def play(story: Callable[[Users], Awaitable[None]]) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         writer, reader, other = [await users.client(each) for each in (WRITER, READER, OTHER)]
         await fill(writer, kind, "web/k")
         assert await members(writer, kind, "web/k") == MEMBERS
@@ -108,23 +108,23 @@ def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
             assert not await leaked(users.ops), command
         assert not await stored(users.ops)
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("key", ["web/{tag}", "{web/7}k", "web/a}b", "web/{a", "web/}/list/"])
 def test_permission_on_a_key_with_braces_covers_its_segments(key: str) -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         writer = await users.client(WRITER)
         await fill(writer, "set", key)
         assert await members(await users.client(READER), "set", key) == MEMBERS
         assert await writer.ask(f"DEL {key}") == 1
         assert not await leaked(users.ops)
 
-    play(story)
+    play(scenario)
 
 
 def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         client = await users.client(WRITER)
         await fill(client, "hash", "web/k")
         assert await members(client, "hash", "web/k") == MEMBERS
@@ -134,11 +134,11 @@ def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
         for command in ("HGETALL web/k", f"HSETNX web/k {MEMBERS[0]} v", "LPUSH web/k x"):
             assert (await client.ask(command)).startswith("NOPERM"), command
 
-    play(story)
+    play(scenario)
 
 
 def test_a_rejected_commit_leaves_no_staged_segments() -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         await fill(await users.client(WRITER), "list", "web/k")
         client = await users.client(user("both", reads=[b"web/"], writes=[b"other/"]))
 
@@ -148,13 +148,13 @@ def test_a_rejected_commit_leaves_no_staged_segments() -> None:
         assert reply.startswith("NOPERM")
         assert not await leaked(users.ops)
 
-    play(story)
+    play(scenario)
 
 
 def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
     """Otherwise, a user with more permissions would delete that key along with the collection."""
 
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         await fill(await users.client(WRITER), "set", "web/k")
         await users.ops.put("other/kept", "1")
         value = decode_value(await users.ops.get("web/k"))
@@ -164,7 +164,7 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
         assert await (await users.client(OPS)).ask("DEL web/k web/none") == 1
         assert await users.ops.get("other/kept") == b"1"
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
 def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
     command: str, reply: str
 ) -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         ops = await users.client(OPS)
         await fill(ops, "set", "other/k")
         value = decode_value(await users.ops.get("other/k"))
@@ -192,13 +192,13 @@ def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
         assert not await leaked(users.ops)
         assert await members(ops, "set", "other/k") == MEMBERS
 
-    play(story)
+    play(scenario)
 
 
 def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         ops, other = await users.client(OPS), await users.client(OTHER)
         await fill(ops, "list", "web/k")
         assert await ops.ask("RENAME web/k other/k") == "OK"
@@ -208,11 +208,11 @@ def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
         assert not await leaked(users.ops)
 
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
-    play(story)
+    play(scenario)
 
 
 def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         await fill(await users.client(WRITER), "set", "web/k")
         client = await users.client(user("one", writes=[b"\0\1"]))
         await client.ask("SELECT 1")
@@ -221,13 +221,13 @@ def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
         assert await client.ask("FLUSHDB") == "OK"
         assert not await leaked(users.ops)
 
-    play(story)
+    play(scenario)
 
 
 def test_user_without_sweep_permission_does_not_block_segment_gc(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(users: Users) -> None:
+    async def scenario(users: Users) -> None:
         client = await users.client(user("databases", writes=[b"\0"]))
         await client.ask("SELECT 1")
         await fill(client, "set", "k")
@@ -240,4 +240,4 @@ def test_user_without_sweep_permission_does_not_block_segment_gc(
         assert not await leaked(users.ops)
 
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
-    play(story)
+    play(scenario)

@@ -20,7 +20,7 @@ from shardkv.client.row_import import RowImporter
 from shardkv.healing.cluster_view import HealPolicy
 from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import MalformedFile
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
 from shardkv.redis.segment_export import SegmentExporter
@@ -29,7 +29,7 @@ from simulator.cluster import SimCluster
 from tests.simulation.test_backup import keys_in
 from tests.support import redis_cluster
 from tests.support.memory_backups import MemorySink
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import (
     ADD,
@@ -113,7 +113,7 @@ def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.M
         return SimCluster(*arguments, **options, heal=HealPolicy(heal=False, uneven_seconds=1e6))
 
     monkeypatch.setattr(redis_cluster, "SimCluster", with_operator_commands)
-    played(scenario, seed=seed)
+    run_with_gateways(scenario, seed=seed)
 
 
 async def exported(world: World, prefix: str = "") -> list[Row]:
@@ -138,7 +138,7 @@ async def imported(
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_export_contains_consistent_collections(world: World) -> None:
     async with sliding_windows(world):
         await asyncio.sleep(0.1)
@@ -152,7 +152,7 @@ async def test_export_contains_consistent_collections(world: World) -> None:
     assert not await leaked(world.kv)
 
 
-@story
+@gateway_test
 async def test_an_import_replaces_a_collection_that_is_in_use(world: World) -> None:
     client, items = world.client(), [f"{at:03}" * 30 for at in range(300)]
     await client.ask(["RPUSH", "q{a}", *items])
@@ -189,10 +189,10 @@ def test_an_import_shares_no_segments_with_a_renamed_collection(
             assert not await leaked(world.kv)
 
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_an_import_fails_if_its_segments_are_collected_before_their_head(
     world: World,
 ) -> None:
@@ -218,7 +218,7 @@ async def test_an_import_fails_if_its_segments_are_collected_before_their_head(
     assert await members(client, "list", "q") == MEMBERS
 
 
-@story
+@gateway_test
 async def test_an_import_accepts_segments_that_follow_their_head(world: World) -> None:
     """Version 0.3.0 exported all rows in the order of their keys."""
     await fill(world.client(), "list", "q")
@@ -229,7 +229,7 @@ async def test_an_import_accepts_segments_that_follow_their_head(world: World) -
     assert await members(world.client(), "list", "copy/q") == MEMBERS
 
 
-@story
+@gateway_test
 async def test_a_head_and_its_segments_may_be_imported_separately(world: World) -> None:
     """In version 0.3.0, an export of a collection's key did not include its segments."""
     client = world.client()
@@ -250,7 +250,7 @@ async def test_a_head_and_its_segments_may_be_imported_separately(world: World) 
     assert await members(client, "list", "q") == MEMBERS
 
 
-@story
+@gateway_test
 async def test_importing_segments_without_their_head_leaves_their_collection_intact(
     world: World,
 ) -> None:
@@ -269,7 +269,7 @@ async def test_importing_segments_without_their_head_leaves_their_collection_int
     assert await members(world.client(1), "list", "r") == MEMBERS
 
 
-@story
+@gateway_test
 async def test_a_collection_that_is_replaced_during_its_export_has_the_new_ttl(
     world: World,
 ) -> None:
@@ -283,7 +283,7 @@ async def test_a_collection_that_is_replaced_during_its_export_has_the_new_ttl(
     assert row.value == b"new" and ttl is not None and 50 < ttl <= 60
 
 
-@story
+@gateway_test
 async def test_an_import_keeps_other_keys_that_look_like_segments(world: World) -> None:
     rows = [(b"{user}/list/0123456789abcdef", b"a"), (b"{user}/list/0123456789abcdef/1", b"b")]
 
@@ -297,7 +297,7 @@ def test_the_python_api_imports_a_collection_with_its_ttl(tmp_path: Path) -> Non
     source.ask(b"RPUSH", b"q", *items)
     with ExportWriter(tmp_path / "out", b"", keep_ttl=True) as writer:
         for key, value in sorted(source.stored.items(), reverse=True):
-            writer.add(Listed(key, 1, value), 1000 if key == b"q" else None)
+            writer.add(ListEntry(key, 1, value), 1000 if key == b"q" else None)
 
     async def load() -> dict[bytes, bytes]:
         async with aio.open(tmp_path / "store", shards=2) as kv:

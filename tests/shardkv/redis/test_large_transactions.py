@@ -8,7 +8,7 @@ import pytest
 from shardkv import aio
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.listener import serving
-from tests.support.redis_cluster import World, story
+from tests.support.redis_cluster import World, gateway_test
 from tests.support.redis_wire import wired
 
 KEYS = [f"key:{number}" for number in range(600)]
@@ -19,7 +19,7 @@ def mset(keys: list[str], value: str) -> list[str]:
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_set_many_watch_and_del_take_more_than_one_command_of_keys(world: World) -> None:
     client, other = world.client(), world.client(1)
     expires = [f"EXPIRE {key} 300" for key in KEYS]
@@ -34,7 +34,7 @@ async def test_set_many_watch_and_del_take_more_than_one_command_of_keys(world: 
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_a_read_only_multi_gets_a_snapshot_of_keys_that_keep_changing(world: World) -> None:
     reader, writer = world.client(), world.client(1)
     await writer.ask(mset(KEYS, "0"))
@@ -55,7 +55,7 @@ async def test_a_read_only_multi_gets_a_snapshot_of_keys_that_keep_changing(worl
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> None:
     client = world.client()
     keys = [str(number) for number in range(LARGE_TRANSACTION_OPERATIONS_MAX + 1)]
@@ -67,7 +67,7 @@ async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> No
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_a_large_transaction_gets_more_time(world: World) -> None:
     loop, client = asyncio.get_running_loop(), world.client()
     timeout = world.account().batcher.executor.timeout

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from simulator.linearizability import ILLEGAL, check_linearizable
-from tests.support.redis_cluster import Error, World, played, story
+from tests.support.redis_cluster import Error, World, gateway_test, run_with_gateways
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.seeds import some
 
@@ -83,7 +83,7 @@ def history(seed: int, count: int, kills: bool) -> list[Operation]:
         await asyncio.gather(*map(use, range(4)), *([world.kill_leaders()] if kills else []))
         return operations
 
-    return played(scenario, seed=seed)
+    return run_with_gateways(scenario, seed=seed)
 
 
 @pytest.fixture(autouse=True)
@@ -108,7 +108,7 @@ def test_history_is_linearizable_under_leader_kills() -> None:
     check_linearizable(operations, Server())
 
 
-@story
+@gateway_test
 async def test_rerun_after_a_missing_row_does_not_corrupt_the_cached_value(world: World) -> None:
     client = world.client()
     await client.ask("HSET h n 1", "RPUSH l a", "SET weight:a 1")
@@ -117,7 +117,7 @@ async def test_rerun_after_a_missing_row_does_not_corrupt_the_cached_value(world
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_counter_expires_on_time_under_constant_increments(world: World) -> None:
     time = asyncio.get_running_loop().time
     client = world.client()
@@ -129,7 +129,7 @@ async def test_counter_expires_on_time_under_constant_increments(world: World) -
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_write_that_may_still_commit_returns_outcome_unknown(world: World) -> None:
     client = world.client()
     await client.ask("INCR h")

@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.redis.data.tree_flush import PREFIX_TOO_LONG, SHARED_PREFIX_BYTES
-from tests.support.redis_cluster import World, played
+from tests.support.redis_cluster import World, run_with_gateways
 
 pytestmark = pytest.mark.release
 COUNT = 12
@@ -23,7 +23,7 @@ def test_a_sorted_set_takes_members_that_share_a_long_prefix() -> None:
         for number in range(COUNT):
             assert await client.ask(["ZREM", "k", member(number)]) == 1
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.parametrize(("add", "count"), [("HSET k M v", "HLEN k"), ("SADD k M", "SCARD k")])
@@ -35,7 +35,7 @@ def test_hashes_and_sets_take_members_that_share_any_prefix(add: str, count: str
 
         assert await client.ask(count) == COUNT
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 def test_a_consumer_with_a_long_name_can_have_many_pending_entries() -> None:
@@ -47,7 +47,7 @@ def test_a_consumer_with_a_long_name_can_have_many_pending_entries() -> None:
 
         assert (await client.ask("XPENDING k g"))[0] == COUNT
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("prefix_bytes", [400_000, 700_000])
@@ -62,4 +62,4 @@ def test_a_longer_prefix_gets_a_clear_error_and_loses_nothing(prefix_bytes: int)
         for each in added:
             assert await client.ask(["ZREM", "k", each]) == 1
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardkv.redis.outages import OUTAGE_SECONDS
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +59,7 @@ def test_a_command_gets_its_true_reply_after_an_outage(
         assert [await client.next() for _ in commands][-1] == reply
         assert await client.ask("LRANGE q 0 -1") == left
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("command", ["GET q", "SET q 1", "DEL q", "HSET q f v", "SUBSCRIBE q"])
@@ -74,7 +74,7 @@ def test_a_long_outage_closes_the_connection_without_a_reply(command: str) -> No
             assert [*client.heard] == ["PONG"] and client.is_closing()
             assert not world.gateways[0].connections
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize("client_leaves", [False, True])
@@ -106,10 +106,10 @@ def test_a_pop_whose_commit_is_caught_by_an_outage_loses_no_element(
         outcome = [*client.heard], await world.client().ask("LRANGE q 0 -1")
         assert outcome == (([], ["a", "b"]) if client_leaves else ([["q", "b"]], ["a"]))
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
-@story
+@gateway_test
 async def test_subscribers_and_blocked_clients_outlast_an_outage(world: World) -> None:
     subscriber, blocked = world.client(), world.client()
     await subscriber.ask("SUBSCRIBE news")
@@ -124,7 +124,7 @@ async def test_subscribers_and_blocked_clients_outlast_an_outage(world: World) -
     assert await blocked.next() == ["q", "a"]
 
 
-@story
+@gateway_test
 async def test_a_conflict_after_an_outage_is_retried(world: World) -> None:
     clients = [world.client(0), world.client(1)]
     async with lost_quorum(world):
@@ -135,7 +135,7 @@ async def test_a_conflict_after_an_outage_is_retried(world: World) -> None:
     assert sorted([await client.next() for client in clients]) == [0, 1]
 
 
-@story
+@gateway_test
 async def test_a_push_fails_in_time_while_it_shares_a_round_with_a_pop(world: World) -> None:
     worker, producer = world.client(), world.client()
     await producer.ask("RPUSH q a b")

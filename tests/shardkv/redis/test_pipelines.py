@@ -10,7 +10,7 @@ from shardkv.redis import connection, evaluation
 from shardkv.redis.data.replies import encode
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.listener import serving
-from tests.support.redis_cluster import Client, World, played, story
+from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 from tests.support.redis_wire import Marked, wired
 
 pytestmark = pytest.mark.retryable
@@ -93,10 +93,10 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
         assert await world.client().ask("GET n") == "1"
 
     monkeypatch.setattr(connection, bound, 20_000)
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
-@story
+@gateway_test
 async def test_received_commands_are_executed_after_a_disconnect(world: World) -> None:
     gateway, other = world.gateways[0], world.client(1)
     client = world.client()
@@ -110,7 +110,7 @@ async def test_received_commands_are_executed_after_a_disconnect(world: World) -
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_client_kill_drops_pending_commands(world: World) -> None:
     other = world.client()
     for has_left in (False, True):
@@ -127,7 +127,7 @@ async def test_client_kill_drops_pending_commands(world: World) -> None:
         assert len(world.gateways[0].connections) == 1
 
 
-@story
+@gateway_test
 async def test_blocked_client_connection_is_still_read(world: World) -> None:
     """The gateway must notice a disconnect, or it would pop an element that no client gets."""
     client = Slow(world.gateways[0])
@@ -159,7 +159,7 @@ def test_large_replies_are_computed_only_as_the_client_reads(
         assert [*client.heard][1:] == [items] * 20
 
     monkeypatch.setattr(evaluation, "REPLY_BYTES_MAX", 20_000)
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.release
@@ -176,4 +176,4 @@ def test_pipeline_is_abandoned_soon_after_its_client_disconnects(
         assert 0 < int(await world.client().ask("GET n")) < 1000
 
     monkeypatch.setattr(connection, "STUCK_SECONDS", 0.05)
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)

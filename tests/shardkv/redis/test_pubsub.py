@@ -14,11 +14,11 @@ from shardkv.redis.data.pubsub_messages import (
 )
 from shardkv.routing import hash_tag
 from shardkv.server import change_feed
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_subscribers_receive_only_messages_published_after_subscribing(world: World) -> None:
     one, two, near, far = world.client(), world.client(), world.client(), world.client(1)
     assert await far.ask("PUBLISH news old") == 0
@@ -52,7 +52,7 @@ async def test_subscribers_receive_only_messages_published_after_subscribing(wor
     assert not (await world.kv.list_page(MESSAGES)).rows, "messages end by themselves"
 
 
-@story
+@gateway_test
 async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
     hears, tells = world.client(), world.client(1)
     await hears.ask("SUBSCRIBE done")
@@ -81,7 +81,7 @@ def in_order(count: int, kills: bool) -> None:
         await asyncio.sleep(2)
         assert not hears.heard
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_small_message_does_not_overtake_large_ones(
         assert [(await hears.next())[2] for _ in texts] == texts
 
     monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 1000)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.release
@@ -123,10 +123,10 @@ def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(pubsub, "NARROW_SOURCES_MAX", 8)
     monkeypatch.setattr(pubsub, "SHARED_PREFIX_WATCHES", 4)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_limits_are_enforced_and_slow_subscribers_are_disconnected(world: World) -> None:
     client, other = world.client(), world.client()
     for command in (["SUBSCRIBE", "a", "x" * 5000], ["PUBLISH", "x" * 5000, "a"]):

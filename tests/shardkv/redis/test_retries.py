@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shardkv.redis.outages import GRACE_SECONDS
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 pytestmark = pytest.mark.slow
 
@@ -39,10 +39,10 @@ def test_a_write_is_not_sent_after_its_client_timed_out(commands: list[str]) -> 
         assert await world.client().ask("EXISTS k a") == 0
         assert len(world.gateways[0].connections) == 1
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
-@story
+@gateway_test
 async def test_a_round_leaves_out_only_the_client_that_timed_out(world: World) -> None:
     leaves, stays, forgets, silent = (world.client() for _ in range(4))
     async with outage(world):
@@ -59,7 +59,7 @@ async def test_a_round_leaves_out_only_the_client_that_timed_out(world: World) -
     assert await world.client().ask("LRANGE k 0 -1") == ["stays", "forgets", "silent"]
 
 
-@story
+@gateway_test
 async def test_the_timeout_includes_the_wait_for_earlier_rounds(world: World) -> None:
     first, second = world.client(), world.client()
     async with outage(world):

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.errors import InvalidArgument, NotAllowed
+from shardkv.errors import InvalidArgument, PermissionDenied
 from shardkv.redis import scripts
 from shardkv.redis.batching import CommandBatcher
 from shardkv.redis.commands.table import Call
@@ -86,7 +86,7 @@ async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
 
     async def restricted(clerk: Clerk, name: bytes, **more: Any) -> Any:
         if name == b"secret":
-            raise NotAllowed("no permission")
+            raise PermissionDenied("no permission")
         return await read(clerk, name, **more)
 
     monkeypatch.setattr(Clerk, "get_with_ttl", restricted)
@@ -95,7 +95,7 @@ async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
         text = "for n = 0, {} do local _ = redis.call('GET', n) or redis.pcall('GET', 'secret') end"
         assert await reply(batcher, script(text.format(19))) == "(nil)"
         assert any(b"secret" in request.guessed for request in requests)
-        with pytest.raises(NotAllowed):
+        with pytest.raises(PermissionDenied):
             await reply(batcher, script(text.format(20)))
 
 

@@ -10,7 +10,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.data import segment_writes
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_large import (
     ADD,
     KINDS,
@@ -30,7 +30,7 @@ async def versions(world: World) -> dict[bytes, int]:
     return {row.key: row.version async for row in world.kv._internals.list_stored(b"{")}
 
 
-@story
+@gateway_test
 async def test_native_keys_in_the_form_of_segments_are_never_changed(world: World) -> None:
     client, kv = world.client(), world.kv
     await kv.put("other", "text")
@@ -51,7 +51,7 @@ async def test_native_keys_in_the_form_of_segments_are_never_changed(world: Worl
         assert await versions(world) == before, command
 
 
-@story
+@gateway_test
 async def test_a_segment_that_is_overwritten_between_two_looks_is_kept(world: World) -> None:
     home = b"{k}/list/0123456789abcdef"
     await world.kv.put_many(dict.fromkeys([home + b"/1", home + b"/2"], encode_segment(Leaf())))
@@ -78,10 +78,10 @@ def test_an_expired_collection_of_0_4_is_collected(kind: str, monkeypatch) -> No
         return homes_prefix(name) + b"%016x" % rng.getrandbits(64)
 
     monkeypatch.setattr(segment_writes, "new_home", without_checksum)
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
-@story
+@gateway_test
 async def test_a_home_that_outlives_all_its_segments_is_collected(world: World) -> None:
     await fill(world.client(), "list", "k")
     rows = await stored(world.kv)
@@ -111,7 +111,7 @@ def test_a_collection_whose_home_was_damaged_keeps_its_segments(value: bytes | N
 
         assert await members(world.client(1), "set", "k") == MEMBERS
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -128,4 +128,4 @@ def test_deleting_segments_by_name_gives_an_error_that_del_repairs(kind: str) ->
         assert await members(world.client(), kind, "k") == ["new"]
         assert not await leaked(world.kv)
 
-    played(scenario)
+    run_with_gateways(scenario)

@@ -19,7 +19,7 @@ from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.values import decode_value
 from shardkv.types import Put
-from tests.support.redis_cluster import Client, World, played, story
+from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, format_reply, needed, use_tiny_segments
 from tests.support.seeds import some
 
@@ -242,7 +242,7 @@ def test_rename_moves_segments_under_the_new_name() -> None:
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_lists_of_any_length_are_renamed(world: World) -> None:
     """A list that is too large to rewrite keeps its segments under its old name."""
     client, item = world.client(), "x" * 1000
@@ -284,7 +284,7 @@ async def filled(client: Client, key: str = "q", items: Sequence[str] = ITEMS) -
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
-@story
+@gateway_test
 async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> None:
     one, other = world.client(), world.client(1)
     await filled(one)
@@ -308,7 +308,7 @@ async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
-@story
+@gateway_test
 async def test_reader_retries_if_its_segments_are_deleted_concurrently(world: World) -> None:
     takes, reads = world.client(), world.client(1)
     await filled(takes)
@@ -353,7 +353,7 @@ def test_queue_stays_consistent_wherever_its_gateway_crashes(
         left = await stored(world)
         assert needed(left) == {*filter(is_segment_key, left)}
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.slow
@@ -373,7 +373,7 @@ def test_queue_stays_consistent_if_its_commit_fails(monkeypatch: pytest.MonkeyPa
         await asyncio.sleep(0.5)
         assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS[:30]
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.release
@@ -396,7 +396,7 @@ def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)  # Its segments stay where they are.
     monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.slow
@@ -411,7 +411,7 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
         if exists:
             await filled(client, "q", first)
 
-        async def stage_and_sweep(*arguments: Any) -> segment_staging.Staged:
+        async def stage_and_sweep(*arguments: Any) -> segment_staging.StagedWrites:
             staged = await segment_staging.stage_segments(*arguments)
             stagings.append(len(staged.versions))
             if len(stagings) == 1:
@@ -427,7 +427,7 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
         left = await stored(world)
         assert needed(left) == left.keys() - {b"q"}
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.release
@@ -467,12 +467,12 @@ def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int)
         left = await stored(world)
         assert needed(left) == left.keys() - {b"z"}
 
-    played(scenario, seed=seed)
+    run_with_gateways(scenario, seed=seed)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
-@story
+@gateway_test
 async def test_a_large_command_may_outlast_the_timeout_while_it_makes_progress(
     world: World,
 ) -> None:

@@ -12,7 +12,7 @@ from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import encode
 from shardkv.redis.listener import serving
 from shardkv.redis.parsing import OversizedRequest, Parser
-from tests.support.redis_cluster import World, story
+from tests.support.redis_cluster import World, gateway_test
 from tests.support.redis_wire import Marked, is_error, wired
 
 
@@ -55,7 +55,7 @@ def test_client_still_sending_an_oversized_request_receives_the_error(tmp_path: 
     asyncio.run(use())
 
 
-@story
+@gateway_test
 async def test_incr_rejects_what_only_the_python_api_accepts(world: World) -> None:
     client = world.client()
     for text in ("007", "-0", "00", "-01"):
@@ -66,7 +66,7 @@ async def test_incr_rejects_what_only_the_python_api_accepts(world: World) -> No
         assert await world.kv.add("n") == int(text) + 1
 
 
-@story
+@gateway_test
 async def test_incr_reads_a_counter_only_once(world: World) -> None:
     client, kv, reads = world.client(), world.account().kv, []
     get_row = kv.get_row
@@ -104,7 +104,7 @@ def test_getkeys_finds_keys_at_variable_positions(command: str, keys: str) -> No
     assert all_keys(Call(name.decode(), args)) == keys.encode().split()
 
 
-@story
+@gateway_test
 async def test_info_reports_memory_cpu_and_hits(world: World) -> None:
     client = world.client()
     for command in ("SET a 1", "GET a", "GET b", "MGET a b c", "EXISTS a", "INCR a", "HGET h f"):

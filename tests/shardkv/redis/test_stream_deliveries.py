@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.redis.listener import serving
-from tests.support.redis_cluster import World, story
+from tests.support.redis_cluster import World, gateway_test
 from tests.support.redis_wire import Wire, real_server, wired
 from tests.support.seeds import some
 
@@ -26,7 +26,7 @@ XAUTOCLAIM s g NAME 0 ID COUNT 2|XAUTOCLAIM s g NAME 0 0 COUNT 1 JUSTID
 XAUTOCLAIM s g NAME 9999999 0|XGROUP CREATECONSUMER s g NAME|XGROUP DELCONSUMER s g NAME"""
 
 
-@story
+@gateway_test
 async def test_rereading_a_pending_entry_counts_as_a_delivery(world: World) -> None:
     client = world.client()
     await client.ask("XGROUP CREATE s g 0 MKSTREAM", "XADD s 1-0 f v", "XADD s 2-0 f v")

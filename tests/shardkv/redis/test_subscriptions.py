@@ -10,7 +10,7 @@ from shardkv.redis.data import pubsub_registrations as stored
 from shardkv.redis.data.pubsub_messages import MESSAGES, decode_message, published_at
 from shardkv.redis.data.pubsub_registrations import Registration, Topic
 from shardkv.redis.subscriber_counts import REGISTRATION_SECONDS, LocalCounts, SubscriberCounts
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 
 @pytest.mark.slow
@@ -32,10 +32,10 @@ def test_a_subscription_starts_when_it_is_read(
 
         assert [each[-1] for each in hears.heard] == [1, 2, 3, 4, 5, *map(str, range(20))]
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_a_queued_subscription_skips_what_earlier_commands_covered(world: World) -> None:
     client = world.client()
     client.send("PUBLISH a own", "PING", "SUBSCRIBE a")
@@ -49,7 +49,7 @@ async def test_a_queued_subscription_skips_what_earlier_commands_covered(world: 
     assert [each for each in client.heard if each[0] == "message"] == [["message", "a", "once"]]
 
 
-@story
+@gateway_test
 async def test_client_reply_off_does_not_suppress_confirmations(world: World) -> None:
     client = world.client()
     client.send("CLIENT REPLY OFF", "PUBSUB NUMPAT", "SUBSCRIBE a", "UNSUBSCRIBE")
@@ -60,7 +60,7 @@ async def test_client_reply_off_does_not_suppress_confirmations(world: World) ->
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_a_busy_publisher_counts_every_acknowledged_change(world: World) -> None:
     async def keep_reading() -> None:
         busy = world.client(1)
@@ -79,7 +79,7 @@ async def test_a_busy_publisher_counts_every_acknowledged_change(world: World) -
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_registrations_last_as_long_as_their_gateway(world: World) -> None:
     far = world.client(1)
     for client in (world.client(), world.client(), world.client(1)):
@@ -101,7 +101,7 @@ async def test_registrations_last_as_long_as_their_gateway(world: World) -> None
     assert await far.ask("PUBSUB CHANNELS") == ["news"]
 
 
-@story
+@gateway_test
 async def test_a_user_sees_only_the_channels_that_it_may_read(world: World) -> None:
     await world.client().ask("SUBSCRIBE web/a", "SUBSCRIBE pay/a", "PSUBSCRIBE web/*")
     await world.client().ask("PSUBSCRIBE pay/*")

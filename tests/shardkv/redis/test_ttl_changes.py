@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.redis_cluster import Client, World, played, story
+from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 
 pytestmark = pytest.mark.slow
 EXTENSIONS: dict[str, Callable[[World], Awaitable[Any]]] = {
@@ -57,7 +57,7 @@ def test_a_list_that_is_being_written_survives_its_old_deadline(extend) -> None:
             await asyncio.sleep(0.02)
         assert await has_an_hour(writer, "k")
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.parametrize("pause", [after_next_read, before_next_commit])
@@ -75,10 +75,10 @@ def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str,
         assert await writer.ask("MULTI", "RPUSH k c", "INCR n", "EXEC") == [3, 1]
         assert await has_an_hour(writer, "k")
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_a_jump_of_the_gateways_clock_expires_nothing(world: World) -> None:
     client, executor = world.client(0), world.account(0).batcher.executor
     clock = executor._clock
@@ -117,7 +117,7 @@ def test_a_replaced_key_loses_a_ttl_that_was_set_after_it_was_read(commands: lis
 
         assert await client.ask("TTL k") == -1
 
-    played(scenario, gateways=1)
+    run_with_gateways(scenario, gateways=1)
 
 
 @pytest.mark.parametrize(("command", "key"), [("RENAME k new", "new"), ("EXPIRE k 90 GT", "k")])
@@ -131,10 +131,10 @@ def test_a_command_that_used_the_old_ttl_runs_again(command: str, key: str) -> N
 
         assert await has_an_hour(client, key)
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_every_command_treats_a_key_as_absent_once_its_ttl_has_elapsed(world: World) -> None:
     client = world.client(0)
     expected = {
@@ -159,7 +159,7 @@ async def test_every_command_treats_a_key_as_absent_once_its_ttl_has_elapsed(wor
         assert await client.ask("TTL k") < 0, command
 
 
-@story
+@gateway_test
 async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> None:
     client = world.client(0)
     await client.ask("SET k v", "WATCH k")
@@ -172,7 +172,7 @@ async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> No
         assert await client.ask("MULTI", "SET other v", "EXEC") is None
 
 
-@story
+@gateway_test
 async def test_a_key_whose_expiry_the_store_postpones_stays_whole(world: World) -> None:
     client = world.client(0)
     await client.ask("RPUSH k a b", "SET text v PX 900", "PEXPIRE k 900")
@@ -196,7 +196,7 @@ async def restart_leader(world: World, gid: int) -> None:
         await leader.start()
 
 
-@story
+@gateway_test
 async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world: World) -> None:
     kv = world.account(0).kv
     version = await kv.put("k", "old")
@@ -207,7 +207,7 @@ async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world
     assert await has_an_hour(world.client(0), "k")
 
 
-@story
+@gateway_test
 async def test_rotating_a_list_with_one_item_keeps_its_ttl(world: World) -> None:
     client = world.client()
     await client.ask("RPUSH k a", "EXPIRE k 3600")
@@ -217,7 +217,7 @@ async def test_rotating_a_list_with_one_item_keeps_its_ttl(world: World) -> None
         assert await client.ask("LRANGE k 0 -1") == ["a"] and await has_an_hour(client, "k")
 
 
-@story
+@gateway_test
 async def test_a_shard_migration_does_not_extend_a_ttl(world: World) -> None:
     _, controller = clients = world.cluster.client()
     world.opened += clients

@@ -9,7 +9,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed
 from shardkv.redis import executor, waiters
 from shardkv.redis.contention_backoff import STREAK_MAX
-from tests.support.redis_cluster import Client, World, played, story
+from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 
 
 async def waiting(world: World, command: str, gateway: int = 0) -> Client:
@@ -21,7 +21,7 @@ async def waiting(world: World, command: str, gateway: int = 0) -> Client:
 
 
 @pytest.mark.slow
-@story
+@gateway_test
 async def test_blocking_commands_wake_on_a_write_at_another_gateway(world: World) -> None:
     other = world.client(1)
     await other.ask("XGROUP CREATE s g $ MKSTREAM")
@@ -48,7 +48,7 @@ async def test_blocking_commands_wake_on_a_write_at_another_gateway(world: World
     assert world.gateways[0].accounts.blocked == 0
 
 
-@story
+@gateway_test
 async def test_blocking_command_times_out_and_the_pipeline_continues(world: World) -> None:
     client, time = world.client(), asyncio.get_running_loop().time
     begun = time()
@@ -59,7 +59,7 @@ async def test_blocking_command_times_out_and_the_pipeline_continues(world: Worl
     assert [await client.next() for _ in range(4)] == [1, "OK", "QUEUED", [None]]
 
 
-@story
+@gateway_test
 async def test_waiters_are_served_in_fifo_order(world: World) -> None:
     clients = [await waiting(world, "BLPOP q 0") for _ in range(30)]
 
@@ -88,11 +88,11 @@ def test_push_between_the_read_and_the_watch_wakes_the_waiter(
         assert await client.next(5) == ["q", "x"]
 
     monkeypatch.setattr(Feed, "_run", late)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_disconnecting_waiter_never_loses_an_element(world: World) -> None:
     other = world.client(1)
     taken = []
@@ -113,7 +113,7 @@ async def test_disconnecting_waiter_never_loses_an_element(world: World) -> None
     assert not taken[0] and taken[-1], "from before the push until after the answer"
 
 
-@story
+@gateway_test
 async def test_waiter_that_cannot_pop_wakes_the_next_waiter(world: World) -> None:
     other = world.client(1)
     await other.ask("SET text x")
@@ -131,7 +131,7 @@ async def test_waiter_that_cannot_pop_wakes_the_next_waiter(world: World) -> Non
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_a_client_can_be_unblocked(world: World) -> None:
     client, other = world.client(), world.client()
     number = await client.ask("CLIENT ID")
@@ -155,7 +155,7 @@ def test_keys_beyond_the_bound_on_watches_are_served(monkeypatch: pytest.MonkeyP
         assert world.account().waiters._watches == 0
 
     monkeypatch.setattr(waiters, "WATCHES_MAX", 2)
-    played(scenario)
+    run_with_gateways(scenario)
 
 
 def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
@@ -190,7 +190,7 @@ def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
             "longest": max(waits),
         }
 
-    return played(scenario, gateways=3, seed=seed)
+    return run_with_gateways(scenario, gateways=3, seed=seed)
 
 
 @pytest.mark.release
@@ -206,7 +206,7 @@ def test_each_element_is_popped_once_while_leaders_die() -> None:
 
 
 @pytest.mark.release
-@story
+@gateway_test
 async def test_busy_gateway_does_not_starve_another(world: World) -> None:
     async def busy() -> None:
         client = world.client(0)
@@ -262,4 +262,4 @@ def test_busy_gateway_does_not_starve_another_with_slow_reads(
 
     monkeypatch.setattr(Clerk, "get_with_ttl", slowly)
     monkeypatch.setattr(executor, "STARVATION_SECONDS", 0.3)
-    played(scenario)
+    run_with_gateways(scenario)

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.redis import committer
 from shardkv.redis.writer_block import BLOCK_SECONDS_MAX, WriterBlock
-from tests.support.redis_cluster import World, played, story
+from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 pytestmark = pytest.mark.slow
 
@@ -37,10 +37,10 @@ def test_a_slow_command_commits_while_another_gateway_writes(command: str, monke
         left, copied = [int(await writer.ask(f"ZSCORE {key} n") or 0) for key in ("k", "new")]
         assert copied > 10 and left + copied * command.startswith("RENAME") == count
 
-    played(scenario)
+    run_with_gateways(scenario)
 
 
-@story
+@gateway_test
 async def test_writers_continue_if_the_block_is_never_released(world: World) -> None:
     time = asyncio.get_running_loop().time
     await world.kv.put("k", "old")
@@ -54,7 +54,7 @@ async def test_writers_continue_if_the_block_is_never_released(world: World) -> 
     await block.release()
 
 
-@story
+@gateway_test
 async def test_blocking_the_writers_of_a_missing_key_has_no_effect(world: World) -> None:
     block = WriterBlock(world.account().kv)
     await block.block(b"k", 60)

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from labrpc.errors import Refused
-from shardkv import NotAllowed, NotLoggedIn
+from shardkv import PermissionDenied, Unauthenticated
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
@@ -28,14 +28,14 @@ from shardkv.protocol.commands import (
     CheckKind,
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Mutation,
     Op,
     OpenSession,
     OpenSessionFor,
-    Part,
+    Participant,
     Prepare,
-    Settle,
+    ResolveOutcome,
     TransactionId,
 )
 from shardkv.protocol.files import (
@@ -183,7 +183,7 @@ async def read_file(clerk: Clerk, key: bytes) -> bytes:
 
 @pytest.mark.slow
 def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         world.change(WRITER._replace(reads=(b"shared/",)))
         web, reader = world.clerk(WRITER), world.clerk(READER)
         await world.ops.put("shared/open", "1")
@@ -217,11 +217,11 @@ def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
             group.resolver.resolved for n in nodes for group in n.assembly.groups.values()
         )
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         mine, theirs, session = key_in(0, b"web/"), key_in(0, b"other/"), web.session()
         await web.txn([], [Put(mine, "0")])
@@ -236,50 +236,50 @@ def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
             web.get(b"{%s}none" % mine, b"absent", consistency="spread"),
             return_exceptions=True,
         )
-        refused = [isinstance(each, NotAllowed) for each in said]
+        refused = [isinstance(each, PermissionDenied) for each in said]
         assert refused == [True, False, True, True, False, True, False], said
         assert str(said[0]).startswith(f"user writer may not write '{theirs.decode()}'")
         assert (said[4].numbers[0], said[6]) == (7, b"absent")
         assert await web.get(mine, consistency="stale", session=session) == b"01"
         assert {*(await world.ops.get_many([theirs, key_in(1, b"web/")])).values()} == {None}
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_an_older_client_has_its_whole_frame_refused() -> None:
     """An older client cannot decode the result that denies a single operation."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         older = world.clerk(WRITER, version=1)
         mine = key_in(0, b"web/")
         await older.put(mine, "0")
         both = older.put(mine, "1"), older.get(key_in(0, b"other/"))
         said = await asyncio.gather(*both, return_exceptions=True)
-        assert [type(each) for each in said] == [NotAllowed, NotAllowed]
+        assert [type(each) for each in said] == [PermissionDenied, PermissionDenied]
         assert await older.get(mine) == b"0"
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_denied_requests_log_nothing_and_anonymous_must_log_in() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         leader = world.cluster.servers(world.leader_of(0)[0])[0].replica
         before = leader.applied
-        with pytest.raises(NotAllowed, match="user watcher may not read or write any key"):
+        with pytest.raises(PermissionDenied, match="user watcher may not read or write any key"):
             await world.clerk(WATCHER).put(key_in(0, b"web/"), "1")
-        assert isinstance(await world.ask(WATCHER, Forget(0)), kv.Denied)
+        assert isinstance(await world.ask(WATCHER, ForgetOutcomes(0)), kv.Denied)
         assert leader.applied == before
 
         world.change(guest := User(ANYBODY, reads=(b"public/",)))
         assert await world.clerk(guest).get("public/a") is None
-        with pytest.raises(NotLoggedIn):
+        with pytest.raises(Unauthenticated):
             await world.clerk(guest).put("public/a", "1")
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_list_stays_within_its_prefix_for_any_cursor() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         keys = [key_in(0, prefix) for prefix in (b"other/", b"web/", b"zoo/")]
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
@@ -291,23 +291,23 @@ def test_list_stays_within_its_prefix_for_any_cursor() -> None:
             body = await world.connections(READER).call(to, lists.LIST, asked, timeout=5)
             assert [row.key for row in lists.decode_list_reply(body).rows] == listed
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put_many(dict.fromkeys(("other/a", "web/a", "web/b", "web0"), "1"))
         reader = world.clerk(READER)
         assert await reader.count("web/") == await reader.count(start="web/", end="web0") == 2
         page = await reader.list_page("web/", start="a", end="z", reverse=True)
         assert [row.key for row in page.rows] == [b"web/b", b"web/a"]
         for start, end in (("web/", None), ("web/", "web00"), ("other/", "web/b")):
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await reader.count(start=start, end=end)
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await reader.list_page(start=start, end=end, delimiter="/")
 
-    with_users(story)
+    with_users(scenario)
 
 
 # Two users on one shard
@@ -335,7 +335,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
     """The owner's retry is applied once. No other user can read its result or use its sequence
     number."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
         session, operators = await session_of(world, WRITER, 0), await session_of(world, OPS, 0)
         append = Mutation(Op.APPEND, 0, session, 1, 1, mine, b"once")
@@ -353,7 +353,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
                 node.assembly.authorizing._owners.cache.clear()
         assert await world.ops.get_many([mine, theirs]) == {mine: b"once", theirs: None}
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.release
@@ -361,7 +361,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
 def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> None:
     """As for an unrestricted user, its sessions and transactions remain its own."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         rng, over = Random(seed), asyncio.Event()
 
         async def count(clerk: Clerk) -> int:
@@ -388,44 +388,46 @@ def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> N
         assert {*(await world.ops.get_many(EVERY_SHARD)).values()} == {b"%d" % done}
         assert await world.ops.get("web/log") == b"x" * done
 
-    with_users(story, seed=seed)
+    with_users(scenario, seed=seed)
 
 
 def test_user_cannot_resolve_another_users_transaction() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         home, away = shards_apart(world)
         here, there = key_in(home, b"web/"), key_in(away, b"web/")
         id_ = TransactionId(home, await session_of(world, WRITER, home), 1)
         own, others = await session_of(world, WRITER, away), await session_of(world, OTHER, away)
-        commit = Commit(*id_, 1, (Part(home, (), (BatchWrite(Op.PUT, here, b"1"),)),), (away,))
+        commit = Commit(
+            *id_, 1, (Participant(home, (), (BatchWrite(Op.PUT, here, b"1"),)),), (away,)
+        )
         prepare = Prepare(away, own, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, there, b"1"),))
         assert (await world.ask(WRITER, prepare)).code is Code.OK
 
-        its = (Part(home, (), (BatchWrite(Op.PUT, key_in(home, b"other/"), b"1"),)),)
+        its = (Participant(home, (), (BatchWrite(Op.PUT, key_in(home, b"other/"), b"1"),)),)
         for command in (
             Finish(away, id_, True),
             Finish(away, id_, False),
-            Settle(*id_, 1),
+            ResolveOutcome(*id_, 1),
             commit._replace(parts=its),
         ):
             assert await world.ask(OTHER, command) == EXPIRED, command
         # An abandoned participant makes its leader settle that sequence number and raise the floor.
         check = Check(CheckKind.VERSION, key_in(away, b"other/"), 0)
         lure = Prepare(away, others, 1, 1, id_._replace(seq=99), 99, (check,), ())
-        assert await world.ask(OTHER, lure) == Answer(Code.GONE)
+        assert await world.ask(OTHER, lure) == Answer(Code.TRANSACTION_NOT_FOUND)
 
         assert (await world.ask(WRITER, commit)).code is Code.OK
-        assert await world.ask(OTHER, Forget(home, (id_,))) == EXPIRED
+        assert await world.ask(OTHER, ForgetOutcomes(home, (id_,))) == EXPIRED
         assert await world.ask(WRITER, Finish(away, id_, True)) == DONE
         assert await world.ops.get_many([here, there]) == {here: b"1", there: b"1"}
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
     """The node has no replica of the home shard's group."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         session = (0, await session_of(world, WRITER, 0))
         owners = world.cluster.nodes["n1"].assembly.authorizing._owners
         owners._groups = {}
@@ -436,11 +438,11 @@ def test_node_without_a_replica_asks_the_home_for_the_session_owner() -> None:
         assert await owners.lookup((0, 998)) is None
         assert await owners.lookup(session) == "writer"
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         with pytest.raises(Refused, match="OpenSessionFor is no"):
             await world.ask(OPS, OpenSessionFor(0, "writer"))
         session = await session_of(world, WRITER, 0)
@@ -451,13 +453,13 @@ def test_session_owner_is_unforgeable_and_deleted_with_the_session() -> None:
         await group.sessions.expire_all()
         assert group.server.replica.store.reader.get(key) is None
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_client_keeps_working_when_authentication_is_enabled() -> None:
     """Sessions that the client opened earlier have no owner."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         for anybody in (User(ANYBODY, is_operator=True), User(ANYBODY)):
             world.change(anybody)
@@ -466,14 +468,14 @@ def test_client_keeps_working_when_authentication_is_enabled() -> None:
         assert {*(await web.get_many(EVERY_SHARD)).values()} == {b"2"}
         assert await web.get("web/a") == b"11"
 
-    with_users(story)
+    with_users(scenario)
 
 
 # Files
 
 
 def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         world.change(OTHER._replace(reads=(b"web/",)))
         await write_file(world.clerk(WRITER), b"web/file")
         file = decode_head((await world.ops._internals.read_row(b"web/file")).value).id
@@ -499,7 +501,7 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
             lambda: world.clerk(READER).put(chunk_key(file, 7), "x", ttl=600, if_version=0),
             lambda: world.clerk(WATCHER)._internals.read_row(chunk),
         ):
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await harm()
         session = await session_of(world, OTHER, shard := shard_of(record))
         early = Mutation(Op.PUT, shard, session, 1, 1, record, own, version + 1)
@@ -510,42 +512,42 @@ def test_knowing_a_file_id_does_not_allow_modifying_the_file() -> None:
         assert (await world.ops._internals.get_ttl(chunk)).left_ms is None
         assert await read_file(other, b"web/file") == DATA
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_forged_file_head_cannot_read_another_users_file() -> None:
     """On this path, the node's own clerk reads the chunks."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await write_file(world.ops, b"web/file")
         head = (await world.ops._internals.read_row(b"web/file")).value
         assert head is not None
         await world.clerk(OTHER)._internals.put_with_ttl_format(b"other/file", head, None, 5)
 
-        with pytest.raises(NotAllowed, match="may not read this file"):
+        with pytest.raises(PermissionDenied, match="may not read this file"):
             await AuthorizedClerk(world.ops, OTHER.permissions).files.open(b"other/file")
         async with AuthorizedClerk(world.ops, READER.permissions).files.open(b"web/file") as file:
             assert await file.read() == DATA
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_listing_keys_with_siblings_needs_sibling_read_permission() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put(b"{web/7}/copy/" + b"0" * 16, "tea")
-        with pytest.raises(NotAllowed):
+        with pytest.raises(PermissionDenied):
             await world.clerk(READER).with_copies("web/")
         world.change(READER._replace(reads=(b"web/", b"{web/")))
         assert await world.clerk(READER).with_copies("web/") == [b"web/7"]
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_download_fails_when_read_permission_is_revoked() -> None:
     """A chunk that belongs to no file reads as absent, as it does after cleanup, so its reader is
     told that the file was replaced."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         await write_file(world.ops, b"web/file")
         reader, unseen = world.clerk(READER), chunk_key("0" * 32, 0)
         await world.ops.put(unseen, "of a file that is being written")
@@ -569,10 +571,10 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
                 lambda: reader.get_living(chunk),
                 lambda: reader.txn([Value(chunk, "a guess")]),
             ):
-                with pytest.raises(NotAllowed):
+                with pytest.raises(PermissionDenied):
                     await read()
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -580,21 +582,21 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 2.0)
     monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         async with web.files.open("web/file", "wb") as file:
             await file.write(DATA)
             await asyncio.sleep(7)
         assert await read_file(web, b"web/file") == DATA
 
-    with_users(story)
+    with_users(scenario)
 
 
 # Permission changes over time
 
 
 def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         key, claim = key_in(0, b"web/"), b"{%s}/lock/" % key_in(0, b"web/")
         await world.ops.put_many({claim + b"1": "", key: "secret"})
         await world.ops.put(claim + b"2", "")
@@ -602,7 +604,7 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
         session = await session_of(world, WRITER, 0)
         server = world.cluster.nodes[to].assembly.groups[gid].server
         place = change_feed.WatchPosition(
-            (0,), lists.Mark(server.machine.epoch(0), server.replica.applied)
+            (0,), lists.ShardPosition(server.machine.epoch(0), server.replica.applied)
         )
         page = lists.ListFrame(
             gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
@@ -635,12 +637,12 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
         assert isinstance(reads.decode_read_reply(read).results[0], kv.Denied)
         assert [getattr(each, "code", each) for each in others] == ["PERMISSION_DENIED"] * 3
 
-    with_users(story)
+    with_users(scenario)
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
 def test_a_revocation_ends_writes_watches_and_leases(is_removed: bool) -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)
         async with web.watch("web/w") as watch, web.lease(5) as lease:
             await lease.put("web/alive", "1")
@@ -656,16 +658,16 @@ def test_a_revocation_ends_writes_watches_and_leases(is_removed: bool) -> None:
                     lambda: web.put("web/a", "1"),
                     lambda: web.txn([], [Put(key, "1") for key in EVERY_SHARD]),
                 ):
-                    with pytest.raises(NotAllowed):
+                    with pytest.raises(PermissionDenied):
                         await refused()
             async with asyncio.timeout(3):
                 await lease.lost.wait()
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         web, reader = world.clerk(WRITER), world.clerk(READER)
         await web.put("web/a", "1")
         async with web.watch("web/") as ends, reader.watch("web/") as stays:
@@ -675,17 +677,17 @@ def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
                 world.change(user("writer", writes=[b"else/"]))
                 await asyncio.sleep(0.5)
                 for refused in (lambda: cache.get("web/a"), lambda: anext(ends)):
-                    with pytest.raises(NotAllowed):
+                    with pytest.raises(PermissionDenied):
                         async with asyncio.timeout(0.2):
                             await refused()
             await world.ops.put("web/a", "2")
             assert (await anext(stays)).value == b"2"
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_write_denied_on_retry_has_an_unknown_outcome() -> None:
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         key, web = key_in(0, b"web/"), world.clerk(WRITER)
         await web.put(key, "0")
         transport = web._operations._transport
@@ -702,11 +704,11 @@ def test_write_denied_on_retry_has_an_unknown_outcome() -> None:
             await web.put(key, "1")
         assert await world.ops.get(key) == b"1"
 
-    with_users(story)
+    with_users(scenario)
 
 
 def test_hinted_writes_are_authorized_by_key() -> None:
-    async def story(judged: AuthorizedCluster) -> None:
+    async def scenario(judged: AuthorizedCluster) -> None:
         node = judged.cluster.nodes["n1"]
         assert node.assembly is not None
         keeper = node.assembly.start_hinted_handoff(node.drive.disk(HINTS), [""], wall_ms=lambda: 0)
@@ -738,8 +740,8 @@ def test_hinted_writes_are_authorized_by_key() -> None:
                 HintedOp.PUT, b"{web}/lock", b"1", 5
             ),  # its sibling would be a claim on that lock
         ):
-            with pytest.raises(NotAllowed):
+            with pytest.raises(PermissionDenied):
                 await asked
         assert keeper.counts["kept"] == 1
 
-    with_users(story)
+    with_users(scenario)

@@ -8,7 +8,7 @@ import pytest
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
     CaughtUp,
@@ -23,7 +23,7 @@ from shardkv.protocol.change_feed import (
     encode_feed_request,
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.server import change_feed
 from shardkv.server.change_feed import KEY_OVERHEAD_BYTES, RecentChanges
 from shardkv.types import Answer, Code, Version
@@ -33,7 +33,7 @@ G, S = GroupId(1), ShardId(3)
 
 def test_feed_request_and_reply_round_trip() -> None:
     some = tuple(ShardId(shard) for shard in (0, 7, 8, 1023))
-    places = (WatchPosition(some, Mark(3, 900)), WatchPosition((ShardId(4),), None))
+    places = (WatchPosition(some, ShardPosition(3, 900)), WatchPosition((ShardId(4),), None))
     question = ChangeFeedRequest(G, 7, 15_000, b"config/", False, places)
     assert decode_feed_request(encode_feed_request(question)) == question
 
@@ -42,7 +42,11 @@ def test_feed_request_and_reply_round_trip() -> None:
         ShardChanges((S,), HistoryLost()),
         ShardChanges((ShardId(5),), Answer(Code.WRONG_GROUP, (9, 2))),
     )
-    rows = (Listed(b"a", Version(3), b"v"), Listed(b"b", Version(0)), Listed(b"c", Version(4)))
+    rows = (
+        ListEntry(b"a", Version(3), b"v"),
+        ListEntry(b"b", Version(0)),
+        ListEntry(b"c", Version(4)),
+    )
     reply = ChangeFeedReply(Status.ANSWERED, 7, "n1:7400", 1000, parts, rows)
     assert decode_feed_reply(encode_feed_reply(reply)) == reply
 

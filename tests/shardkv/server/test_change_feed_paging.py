@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     CaughtUp,
     ChangeFeedReply,
@@ -39,7 +39,7 @@ async def ask(
 def next_cursor(reply: ChangeFeedReply) -> WatchPosition:
     ((shards, status),) = reply.parts
     assert isinstance(status, CaughtUp)
-    return WatchPosition(shards, Mark(status.epoch, reply.applied))
+    return WatchPosition(shards, ShardPosition(status.epoch, reply.applied))
 
 
 async def cursor(node: OneNode, shard: int) -> WatchPosition:
@@ -240,7 +240,7 @@ async def test_the_rows_of_a_shard_transfer_evict_no_history(
 
 @in_virtual_time
 async def test_a_shard_that_was_refused_is_served_once_it_has_been_created() -> None:
-    cluster = SimCluster(Chance("created"), nodes=1, replicas=1, groups=1, nshards=1)
+    cluster = SimCluster(RngStreams("created"), nodes=1, replicas=1, groups=1, nshards=1)
     await cluster.start()
     await asyncio.sleep(2)  # The group elects its leader.
     node, start = OneNode(cluster, *cluster.client()), WatchPosition((ShardId(0),), None)
@@ -279,7 +279,9 @@ async def test_an_immediate_request_or_a_cursor_ahead_of_the_log_needs_a_read_ba
         monkeypatch.setattr(node.server(1).rsm, "read", asyncio.Event().wait)  # It never passes.
 
         reply = await ask(
-            node, WatchPosition(shards, Mark(mark.epoch, mark.index + ahead)), wait_ms=wait_ms
+            node,
+            WatchPosition(shards, ShardPosition(mark.epoch, mark.index + ahead)),
+            wait_ms=wait_ms,
         )
 
         assert reply.status is (Status.NOT_LEADER if needs_barrier else Status.ANSWERED)

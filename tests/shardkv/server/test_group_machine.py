@@ -5,7 +5,7 @@ from typing import Any, cast
 
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
-from shardkv.protocol.commands import Expire
+from shardkv.protocol.commands import ExpireKeys
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.node_services import NodeServices
 from shardkv.server.request_metrics import RequestMetrics
@@ -19,7 +19,7 @@ class Slow:
     now = 0.0
 
     def apply(self, index: Index, command: object, rows: object) -> object:
-        self.now += 1.0 if isinstance(command, Expire) else cast(float, command)
+        self.now += 1.0 if isinstance(command, ExpireKeys) else cast(float, command)
         return command
 
 
@@ -31,7 +31,7 @@ def test_expiry_timing_excludes_other_commands_in_the_entry() -> None:
         services = NodeServices(metrics=RequestMetrics(lambda: machine.now))
         rsm = GroupStateMachine(StoreMachine(GroupId(1), 2), services)
         rsm.machine = cast(Any, machine)
-        end = Expire(ShardId(1), 5, 0, 256)
+        end = ExpireKeys(ShardId(1), 5, 0, 256)
         entry = [20.0, end, 30.0, end]
 
         assert rsm._apply_commands(Index(1), entry, MemoryRows()) == entry

@@ -3,18 +3,18 @@
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
-    At,
     BatchWrite,
     Check,
     CheckKind,
     Commit,
-    Expire,
+    ExpireKeys,
     Freeze,
     Install,
     Op,
-    Part,
-    Raise,
+    Participant,
+    RaiseFeatureLevel,
     RenewTtls,
+    WithShardTimes,
 )
 from shardkv.types import Answer, Code, SessionId, Version
 from tests.support.stores import S0, S1, Group, configures, delete, ok, put, row
@@ -25,23 +25,23 @@ def serving(gid: int = 1, *, level: int = 3) -> Group:
     for command in configures((1, 1, 1, 1), (2, 1, 1, 1)):
         group.apply(command)
         if level > 1:
-            group.apply(Raise(level))
+            group.apply(RaiseFeatureLevel(level))
         if gid == 1:
             break
     return group
 
 
-def at(time: int, command: Commit | RenewTtls, *shards: int) -> At:
-    return At(tuple((shard, time) for shard in shards or (S0,)), 0, encode(command))  # type: ignore[misc]
+def at(time: int, command: Commit | RenewTtls, *shards: int) -> WithShardTimes:
+    return WithShardTimes(tuple((shard, time) for shard in shards or (S0,)), 0, encode(command))  # type: ignore[misc]
 
 
 def write(session: int, seq: int, key: bytes, value: bytes, ttl: int | None) -> Commit:
     one = BatchWrite(Op.PUT, key, value, None, ttl)
-    return Commit(S0, SessionId(session), seq, 1, (Part(S0, (), (one,)),))
+    return Commit(S0, SessionId(session), seq, 1, (Participant(S0, (), (one,)),))
 
 
 def expire(group: Group, time: int, *keys: bytes, most: int = 256) -> int:
-    answer = group.apply(Expire(S0, time, 0, most, keys))
+    answer = group.apply(ExpireKeys(S0, time, 0, most, keys))
     assert answer.code is Code.OK
     return answer.facts[0]
 
@@ -56,7 +56,7 @@ def test_expire_command_deletes_a_key_once_it_is_due() -> None:
     assert expire(group, 15_000) == 1
     assert group.get(b"k") == row(None, 0)  # type: ignore[arg-type]
 
-    again = Commit(S0, session, 2, 1, (Part(S0, (), (BatchWrite(Op.APPEND, b"k", b"w"),)),))
+    again = Commit(S0, session, 2, 1, (Participant(S0, (), (BatchWrite(Op.APPEND, b"k", b"w"),)),))
     assert group.apply(again) == ok(2), "the version must exceed all of the key's earlier ones"
 
 
@@ -68,7 +68,7 @@ def test_each_write_replaces_the_ttl() -> None:
     seq = group.index
     group.apply(put(session, seq, b"put", b"w"))
     plain = BatchWrite(Op.APPEND, b"append", b"w")
-    group.apply(Commit(S0, session, seq + 1, 1, (Part(S0, (), (plain,)),)))
+    group.apply(Commit(S0, session, seq + 1, 1, (Participant(S0, (), (plain,)),)))
     group.apply(delete(session, seq + 2, b"deleted"))
     group.apply(put(session, seq + 3, b"deleted", b"again"))
     group.apply(at(500, write(session, seq + 4, b"longer", b"w", 9_000)))
@@ -146,14 +146,18 @@ def test_rejected_transaction_sets_no_ttl() -> None:
     group = serving()
     session = group.open()
     parts = (
-        Part(S1, (), (BatchWrite(Op.PUT, b"k", b"v", None, 1_000),)),
-        Part(S0, (), (Addition(b"n", 1, None, 1_000), BatchWrite(Op.PUT, b"x", b"", Version(7)))),
+        Participant(S1, (), (BatchWrite(Op.PUT, b"k", b"v", None, 1_000),)),
+        Participant(
+            S0, (), (Addition(b"n", 1, None, 1_000), BatchWrite(Op.PUT, b"x", b"", Version(7)))
+        ),
     )
     refused = group.apply(at(0, Commit(S1, group.open(S1), 1, 1, parts), S0, S1))
 
     assert refused == Answer(Code.VERSION_MISMATCH, (0, 2))
     assert not [key for key in group.copy(S0) if key[:1] in (b"l", b"x")]
-    checked = Part(S0, (Check(CheckKind.VERSION, b"n", 0),), (Addition(b"n", 5, None, 1_000),))
+    checked = Participant(
+        S0, (Check(CheckKind.VERSION, b"n", 0),), (Addition(b"n", 5, None, 1_000),)
+    )
     assert group.apply(at(0, Commit(S0, session, 1, 1, (checked,)))) == ok(1, 5, 0)
     assert expire(group, 1_000) == 1
 
@@ -175,7 +179,7 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     for group in (source, target):
         for command in configures((1, 1, 1, 1), (2, 1, 1, 1)):
             group.apply(command)
-        group.apply(Raise(3))
+        group.apply(RaiseFeatureLevel(3))
     rows = source.pulled(S0, 2)
     assert rows.chunk is not None
     target.apply(rows.chunk)
@@ -183,7 +187,7 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     assert expire(source, 8_000) == 1
     source.apply(Freeze(S0, rows.chunk.number, rows.chunk.copy_id))
 
-    assert source.apply(Expire(S0, 9_000, 0, 256)).code is Code.WRONG_GROUP
+    assert source.apply(ExpireKeys(S0, 9_000, 0, 256)).code is Code.WRONG_GROUP
     assert source.apply(at(9_000, write(session, 3, b"late", b"v", 1_000))).code is Code.WRONG_GROUP
     last = source.pulled(S0, 2, rows.chunk.next_cursor, copy_id=rows.chunk.copy_id)
     assert last.chunk is not None and last.end is not None
@@ -202,10 +206,10 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
 def test_ttl_commands_are_rejected_below_their_feature_level() -> None:
     group = serving(level=2)
     session = group.open()
-    early = Answer(Code.TOO_EARLY, (2,))
+    early = Answer(Code.FEATURE_LEVEL_TOO_LOW, (2,))
 
     assert group.apply(at(0, write(session, 1, b"k", b"v", 1_000))) == early
-    assert group.apply(Expire(S0, 0, 0, 1)) == early
+    assert group.apply(ExpireKeys(S0, 0, 0, 1)) == early
     assert group.apply(RenewTtls(S0, ((b"k", Version(1)),))) == early
     assert not [key for key in group.copy(S0) if key[:1] in (b"e", b"l", b"x")]
 
@@ -214,7 +218,7 @@ def test_at_command_wraps_only_commands_that_need_the_time() -> None:
     group = serving()
     inner = at(0, write(group.open(), 1, b"k", b"v", 1_000))
     for command in (encode(inner), encode(put(1, 1, b"k", b"v")), b"no command"):
-        answer = group.apply(At(((S0, 5),), 0, command))
+        answer = group.apply(WithShardTimes(((S0, 5),), 0, command))
         assert answer.code is Code.BAD_COMMAND
     assert group.get(b"k").version == 0  # type: ignore[union-attr]
 

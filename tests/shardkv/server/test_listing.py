@@ -19,7 +19,7 @@ from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, pack
-from shardkv.protocol.lists import Listed, ListFrame, ListReply, ShardCursor, ShardPage
+from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.server import reads as server_lists
 from shardkv.server.reads import SmallestKeys, serve_list
 from shardkv.statemachine.rows import encode_row
@@ -35,11 +35,11 @@ class Store:
 
     def __init__(self, keys: Sequence[bytes], rng: Random, value_bytes: int = 10) -> None:
         self.disk = SimDrive(Random(1)).disk("data")
-        self.all: list[Listed] = []
+        self.all: list[ListEntry] = []
         self.shards: dict[bytes, int] = {}
         for number, key in enumerate(sorted(keys), 1):
             value = rng.randbytes(rng.randrange(1, value_bytes))
-            self.all.append(Listed(key, Version(number), value))
+            self.all.append(ListEntry(key, Version(number), value))
             row = encode_row(number, value)
             shard = self.shards[key] = rng.randrange(SHARDS)
             self.disk.write([(b"%c" % shard + key, row)])

@@ -6,7 +6,14 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.protocol.causal_tokens import NO_MARK
-from shardkv.protocol.commands import BatchWrite, Finish, Op, Prepare, Raise, TransactionId
+from shardkv.protocol.commands import (
+    BatchWrite,
+    Finish,
+    Op,
+    Prepare,
+    RaiseFeatureLevel,
+    TransactionId,
+)
 from shardkv.protocol.lists import ShardCursor, ShardPage
 from shardkv.types import LOCKED, Code, SessionId
 from tests.shardkv.server.test_listing import answered
@@ -20,7 +27,7 @@ def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
     rng = Random(seed)
     group = Group(A)
     group.apply(configures([A] * 4)[0])
-    group.apply(Raise(3))
+    group.apply(RaiseFeatureLevel(3))
     sessions = {shard: group.open(shard) for shard in (S0, S1, S2)}
     held: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     for seq, key in enumerate(KEYS, 1):

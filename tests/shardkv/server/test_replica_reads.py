@@ -12,10 +12,10 @@ from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.causal_tokens import NO_MARK, Mark
+from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
-    Listed,
+    ListEntry,
     ListFrame,
     ListReply,
     ShardCursor,
@@ -31,8 +31,8 @@ from shardkv.protocol.reads import (
     KeyRead,
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read,
     decode_read_reply,
@@ -49,7 +49,10 @@ G, S = GroupId(1), ShardId(3)
 
 
 def test_read_request_and_reply_round_trip() -> None:
-    questions = (KeyRead(b"a", NO_MARK), KeyRead(b"\xff" * KEY_BYTES_MAX, Mark(3, INTEGER_MAX)))
+    questions = (
+        KeyRead(b"a", NO_MARK),
+        KeyRead(b"\xff" * KEY_BYTES_MAX, ShardPosition(3, INTEGER_MAX)),
+    )
     frame = ReadFrame(G, 7, True, 1500, questions)
     assert decode_read(encode_read(frame)) == frame
 
@@ -57,22 +60,22 @@ def test_read_request_and_reply_round_trip() -> None:
         ServedRow(Row(b"v", Version(3)), 4),
         ServedRow(ABSENT, 4),
         Answer(Code.WRONG_GROUP, (9,)),
-        Refusal(ReadFailureReason.TOO_OLD, 2500),
-        Refusal(ReadFailureReason.UNCONFIRMED),
+        ReadRejection(ReadFailureReason.TOO_OLD, 2500),
+        ReadRejection(ReadFailureReason.UNCONFIRMED),
     )
     reply = ReadReply(Status.ANSWERED, 9, 1000, results)
     assert decode_read_reply(encode_read_reply(reply)) == reply
 
 
 def test_list_request_and_reply_round_trip() -> None:
-    starts = (ShardCursor(S, None, NO_MARK), ShardCursor(ShardId(4), b"k", Mark(2, 9)))
+    starts = (ShardCursor(S, None, NO_MARK), ShardCursor(ShardId(4), b"k", ShardPosition(2, 9)))
     frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
     assert decode_list(encode_list(frame)) == frame
 
-    rows = (Listed(b"k", Version(3), b"v"), Listed(b"l", Version(1)))
+    rows = (ListEntry(b"k", Version(3), b"v"), ListEntry(b"l", Version(1)))
     parts = (
         ShardPage(4, True),
-        Refusal(ReadFailureReason.BEHIND, 5),
+        ReadRejection(ReadFailureReason.BEHIND, 5),
         Answer(Code.WRONG_GROUP, (9,)),
     )
     reply = ListReply(Status.ANSWERED, 7, 1000, parts, rows)
@@ -180,7 +183,9 @@ class FakeServer:
             raise NotLeader()
 
 
-def confirm(server: FakeServer, *, stale: bool, age_ms: int = 0, mark: Mark = NO_MARK) -> Any:
+def confirm(
+    server: FakeServer, *, stale: bool, age_ms: int = 0, mark: ShardPosition = NO_MARK
+) -> Any:
     reads = ReplicaReads(server)  # type: ignore[arg-type]
     marks = [(S, mark)] if mark.epoch else []
     return run(_confirm(reads, stale, age_ms, marks))
@@ -200,14 +205,14 @@ def test_stopped_replica_rejects_stale_reads() -> None:
     """It may have stopped partway through an update of its state."""
     server = FakeServer(age=0.0)
     server.stop_reason = "RowDamaged"
-    assert confirm(server, stale=True, age_ms=1000) == Refusal(ReadFailureReason.UNCONFIRMED)
+    assert confirm(server, stale=True, age_ms=1000) == ReadRejection(ReadFailureReason.UNCONFIRMED)
     assert server.barriers == 0
 
 
 def test_replica_that_stops_during_a_session_read_rejects_it() -> None:
     server = FakeServer(age=0.0, stops=True)
-    refused = Refusal(ReadFailureReason.UNCONFIRMED)
-    assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 101)) == refused
+    refused = ReadRejection(ReadFailureReason.UNCONFIRMED)
+    assert confirm(server, stale=True, age_ms=5000, mark=ShardPosition(4, 101)) == refused
     assert server.barriers == 1
 
 
@@ -217,7 +222,7 @@ def test_replica_past_max_age_tries_a_barrier_before_rejecting() -> None:
     assert server.barriers == 1
 
     alone = FakeServer(age=1.0, confirms=False)
-    assert confirm(alone, stale=True, age_ms=999) == Refusal(ReadFailureReason.TOO_OLD, 1000)
+    assert confirm(alone, stale=True, age_ms=999) == ReadRejection(ReadFailureReason.TOO_OLD, 1000)
 
 
 def test_linearizable_read_always_needs_a_read_barrier() -> None:
@@ -226,21 +231,21 @@ def test_linearizable_read_always_needs_a_read_barrier() -> None:
     assert server.barriers == 1
 
     alone = FakeServer(age=0.0, confirms=False)
-    assert confirm(alone, stale=False) == Refusal(ReadFailureReason.UNCONFIRMED, 0)
+    assert confirm(alone, stale=False) == ReadRejection(ReadFailureReason.UNCONFIRMED, 0)
 
 
 def test_replica_without_leader_contact_reports_an_unknown_age() -> None:
     alone = FakeServer(age=inf, confirms=False)
-    assert confirm(alone, stale=True, age_ms=AGE_MS_MAX) == Refusal(
+    assert confirm(alone, stale=True, age_ms=AGE_MS_MAX) == ReadRejection(
         ReadFailureReason.TOO_OLD, UNKNOWN_AGE_MS
     )
 
 
 def test_session_read_ahead_of_the_replica_waits_for_a_barrier() -> None:
     server = FakeServer()
-    assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 100)) is None
+    assert confirm(server, stale=True, age_ms=5000, mark=ShardPosition(4, 100)) is None
     assert server.barriers == 0
-    assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 101)) is None
+    assert confirm(server, stale=True, age_ms=5000, mark=ShardPosition(4, 101)) is None
     assert server.barriers == 1, "the required entries may still be in flight"
 
 
@@ -266,7 +271,7 @@ def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
 
     full = -(-REPLY_BYTES_MAX // VALUE_BYTES_MAX)  # the value that exceeds the limit still fits
     assert reply.results[:full] == (ServedRow(large, 4),) * full
-    assert reply.results[full:] == (Refusal(ReadFailureReason.REPLY_FULL),) * (9 - full)
+    assert reply.results[full:] == (ReadRejection(ReadFailureReason.REPLY_FULL),) * (9 - full)
 
 
 def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
@@ -298,7 +303,7 @@ def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
 def test_replica_does_not_cover_a_mark_from_a_newer_epoch() -> None:
     """Indexes of two groups' logs cannot be compared (`shardkv/protocol/causal_tokens.py`)."""
     reads = ReplicaReads(FakeServer(epoch=4))  # type: ignore[arg-type]
-    assert reads.covers(S, Mark(4, 100))
-    assert not reads.covers(S, Mark(4, 101))
-    assert not reads.covers(S, Mark(5, 1))
-    assert reads.covers(S, Mark(3, 10**9))
+    assert reads.covers(S, ShardPosition(4, 100))
+    assert not reads.covers(S, ShardPosition(4, 101))
+    assert not reads.covers(S, ShardPosition(5, 1))
+    assert reads.covers(S, ShardPosition(3, 10**9))

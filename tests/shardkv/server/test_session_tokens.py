@@ -10,7 +10,7 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid, Index
 from shardctrler.types import GroupInfo
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Drop, Freeze
 from shardkv.protocol.kv import Frame, Get, Proposal, Reply
@@ -77,7 +77,7 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
 
     reply = run(main())
     assert cast(Any, reply.results[1]).code == 0
-    mark = Mark(reply.epochs[1], reply.applied)
+    mark = ShardPosition(reply.epochs[1], reply.applied)
     assert not mark.is_covered_by(*lagging), (
         "the follower lacks the write and would serve stale data"
     )

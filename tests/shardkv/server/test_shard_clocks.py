@@ -184,7 +184,9 @@ class World:
             self.move()
 
 
-def played(seed: int, make: Callable[[SteadyClock], ShardClocks] = ShardClocks, mistake: str = ""):  # type: ignore[no-untyped-def]
+def simulate_clocks(
+    seed: int, make: Callable[[SteadyClock], ShardClocks] = ShardClocks, mistake: str = ""
+):  # type: ignore[no-untyped-def]
     world = World(seed, make, mistake)
     world.run([300, 2000][seed % 2])
     return world
@@ -192,7 +194,7 @@ def played(seed: int, make: Callable[[SteadyClock], ShardClocks] = ShardClocks, 
 
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_no_key_expires_early(seed: int) -> None:
-    world = played(seed)
+    world = simulate_clocks(seed)
 
     assert len(world.late) > 100
     assert world.early == 0
@@ -210,7 +212,7 @@ def test_no_key_expires_early(seed: int) -> None:
 def test_model_detects_injected_bugs(
     make: Callable[[SteadyClock], ShardClocks], mistake: str
 ) -> None:
-    assert sum(played(seed, make, mistake).early for seed in range(8)) > 0
+    assert sum(simulate_clocks(seed, make, mistake).early for seed in range(8)) > 0
 
 
 @pytest.mark.slow
@@ -218,7 +220,7 @@ def test_reanchoring_the_clock_at_each_command_delays_expiry() -> None:
     """Each command loses its commit latency, which is up to several seconds here."""
 
     def lateness(make: Callable[[SteadyClock], ShardClocks]) -> float:
-        late = sorted(each for seed in (0, 2, 8) for each in played(seed, make).late)
+        late = sorted(each for seed in (0, 2, 8) for each in simulate_clocks(seed, make).late)
         return float(late[len(late) // 2])
 
     assert lateness(Restless) > 2 * lateness(ShardClocks)

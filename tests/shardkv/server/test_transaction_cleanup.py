@@ -16,7 +16,7 @@ from shardkv.client.txn import transaction_runner
 from shardkv.client.txn.transaction import ControlPending, FinishPending
 from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperations
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.protocol.commands import Commit, Finish, Forget, Settle
+from shardkv.protocol.commands import Commit, Finish, ForgetOutcomes, ResolveOutcome
 from shardkv.server import abandoned_transactions
 from shardkv.server.abandoned_transactions import (
     COMMIT_RECORD_SECONDS,
@@ -51,8 +51,10 @@ class Commands:
         return self.failures.get((type(pending.command), pending.shard))
 
     def forgotten(self) -> list[int]:
-        """Return how many transactions each `Forget` named, omitting the client's empty probes."""
-        return [len(each.ids) for each in self.sent if isinstance(each, Forget) and each.ids]
+        """Return the size of each `ForgetOutcomes`, omitting the client's empty probes."""
+        return [
+            len(each.ids) for each in self.sent if isinstance(each, ForgetOutcomes) and each.ids
+        ]
 
 
 @pytest.fixture
@@ -175,7 +177,7 @@ async def test_the_client_aborts_nothing_while_the_decision_is_unknown(
     commands: Commands, failure: Answer | ShardKVError
 ) -> None:
     async with one_node(1, 2, 3) as node:
-        commands.failures = {(Commit, HOME): NO_REPLY, (Settle, HOME): failure}
+        commands.failures = {(Commit, HOME): NO_REPLY, (ResolveOutcome, HOME): failure}
 
         with pytest.raises(OutcomeUnknown):
             await write(node)
@@ -204,7 +206,7 @@ async def test_the_home_commits_participants_that_cannot_reach_it_and_then_forge
 ) -> None:
     async with one_node(1, 2, 3) as node:
         commands.client_finishes = False
-        commands.failures = {(Settle, HOME): failure}
+        commands.failures = {(ResolveOutcome, HOME): failure}
         await write(node)
 
         await asyncio.sleep(COMMIT_RECORD_SECONDS - SCAN_SECONDS)
@@ -229,17 +231,19 @@ async def test_participants_commit_if_the_home_has_committed(commands: Commands)
         assert await values(node) == [b"new"] * 3
 
 
-@pytest.mark.parametrize("reply", [Answer(Code.OK, (0,)), Answer(Code.GONE)], ids=["no", "gone"])
+@pytest.mark.parametrize(
+    "reply", [Answer(Code.OK, (0,)), Answer(Code.TRANSACTION_NOT_FOUND)], ids=["no", "gone"]
+)
 @in_virtual_time
 async def test_participants_abort_if_the_home_has_no_outcome(
     commands: Commands, reply: Answer
 ) -> None:
     async with one_node(1, 2, 3) as node:
-        commands.failures = {(Commit, HOME): NO_REPLY, (Settle, HOME): NO_REPLY}
+        commands.failures = {(Commit, HOME): NO_REPLY, (ResolveOutcome, HOME): NO_REPLY}
         with pytest.raises(OutcomeUnknown):
             await write(node)
 
-        commands.failures = {(Settle, HOME): reply}
+        commands.failures = {(ResolveOutcome, HOME): reply}
 
         assert await values(node) == [None] * 3
 

@@ -96,15 +96,15 @@ class Source:
         return await self.giver.pull(request)
 
 
-def told(story: Callable[[Source], Awaitable[T]]) -> T:
+def told(scenario: Callable[[Source], Awaitable[T]]) -> T:
     async def main() -> T:
-        return await story(Source())
+        return await scenario(Source())
 
     return run(main())
 
 
 def test_source_freezes_when_little_is_left_and_sends_the_rest() -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.write(range(2, 5))
 
         reply = await source.pull(ROWS_DONE)
@@ -114,14 +114,14 @@ def test_source_freezes_when_little_is_left_and_sends_the_rest() -> None:
         assert (reply.end, changes_cursor(9)) == (9, reply.chunk.next_cursor)
         assert (reply.changes_left, reply.leader, source.looked) == (0, "a:1", 1)
 
-    told(story)
+    told(scenario)
 
 
 @pytest.mark.parametrize(
     "why", ["among the rows", "not asked", "follower", "old number", "old copy"]
 )
 def test_source_does_not_freeze_unless_all_conditions_hold(why: str) -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.is_leader = why != "follower"
         cursor = b"" if why == "among the rows" else ROWS_DONE
 
@@ -134,11 +134,11 @@ def test_source_does_not_freeze_unless_all_conditions_hold(why: str) -> None:
 
         assert source.phase is Phase.MOVING and source.proposed == []
 
-    told(story)
+    told(scenario)
 
 
 def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.write(range(2, 80), b"v" * 1000)
 
         reply = await source.pull(ROWS_DONE)
@@ -146,14 +146,14 @@ def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
         assert source.phase is Phase.MOVING
         assert reply.chunk is not None and reply.end is None and reply.changes_left > 100
 
-    told(story)
+    told(scenario)
 
 
 def test_source_that_stops_during_freeze_reports_no_end() -> None:
     """Its in-memory state says that the shard is frozen and where the transfer ends. Its rows do
     not."""
 
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.stops = True
 
         reply = await source.pull(ROWS_DONE)
@@ -161,18 +161,18 @@ def test_source_that_stops_during_freeze_reports_no_end() -> None:
         assert source.phase is Phase.LEAVING
         assert (reply.chunk, reply.end) == (None, None)
 
-    told(story)
+    told(scenario)
 
 
 def test_failed_freeze_is_retried() -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.fails = True
         assert (await source.pull(ROWS_DONE)).end is None
         source.fails = False
 
         assert (await source.pull(ROWS_DONE)).end == 0
 
-    told(story)
+    told(scenario)
 
 
 async def rounds_until_frozen(source: Source) -> int:
@@ -204,7 +204,7 @@ def test_stalled_backlog_that_fits_one_chunk_is_frozen(
 def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer_source, "CHANGE_ROWS_MAX", 8)
 
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.write(range(2, 4))
         await source.pull(b"", freeze=False)
         assert source.looked == 0
@@ -212,7 +212,7 @@ def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.Mon
         await source.pull(b"", freeze=False)
         assert source.looked == 1
 
-    told(story)
+    told(scenario)
 
 
 # Throttling writers
@@ -286,7 +286,7 @@ def test_writer_delay_is_proportional_to_bytes_and_capped() -> None:
 
 
 def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         copy_id = source.group.machine.record(S0).copy_id
         source.giver._progress_of(S0, copy_id).throttle_level = 3
 
@@ -294,14 +294,14 @@ def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
         assert source.giver.delay([(S1, 10**6), (S0, 10**6)]) == HOLD_SECONDS
         assert WRITE_OVERHEAD_BYTES > 0
 
-    told(story)
+    told(scenario)
 
 
 # Requests that wait for an incoming shard
 
 
 def test_requests_wait_until_the_shard_is_installed() -> None:
-    async def story(source: Source) -> float:
+    async def scenario(source: Source) -> float:
         holds, loop = IncomingShardWaiters(), asyncio.get_running_loop()
         assert not holds
         holds.hold(S0)
@@ -313,11 +313,11 @@ def test_requests_wait_until_the_shard_is_installed() -> None:
         assert not holds and holds.requests == 1
         return loop.time()
 
-    assert told(story) == pytest.approx(0.02)
+    assert told(scenario) == pytest.approx(0.02)
 
 
 def test_waiting_for_an_incoming_shard_times_out() -> None:
-    async def story(source: Source) -> float:
+    async def scenario(source: Source) -> float:
         holds = IncomingShardWaiters()
         holds.hold(S0)
 
@@ -325,11 +325,11 @@ def test_waiting_for_an_incoming_shard_times_out() -> None:
 
         return asyncio.get_running_loop().time()
 
-    assert told(story) == pytest.approx(HOLD_SECONDS)
+    assert told(scenario) == pytest.approx(HOLD_SECONDS)
 
 
 def test_end_all_releases_all_waiting_requests() -> None:
-    async def story(source: Source) -> float:
+    async def scenario(source: Source) -> float:
         holds = IncomingShardWaiters()
         for shard in (S0, S1):
             holds.hold(shard)
@@ -339,14 +339,14 @@ def test_end_all_releases_all_waiting_requests() -> None:
 
         return asyncio.get_running_loop().time()
 
-    assert told(story) == pytest.approx(0.01)
+    assert told(scenario) == pytest.approx(0.01)
 
 
 # Progress reporting
 
 
 def test_progress_meter_reports_transfer_phase_and_rate() -> None:
-    async def story(source: Source) -> None:
+    async def scenario(source: Source) -> None:
         source.write(range(2, 6))
         copy_id = source.group.machine.record(S0).copy_id
         meter = ProgressMeter(copy_id, now=10.0)
@@ -362,4 +362,4 @@ def test_progress_meter_reports_transfer_phase_and_rate() -> None:
         assert meter.progress(ROWS_DONE, 12.0) == Progress("changes", 200, 900)
         assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "the transfer has stalled"
 
-    told(story)
+    told(scenario)

@@ -7,7 +7,7 @@ each step of the last attempt, all commands proposed for the earlier ones are re
 import pytest
 
 from shardctrler.types import ConfigNumber
-from shardkv.protocol.commands import Command, Freeze, Install, Restart
+from shardkv.protocol.commands import Command, Freeze, Install, RestartTransfer
 from shardkv.statemachine.phases import Phase
 from shardkv.types import DONE
 from tests.support.stores import S0, A, B, Group, configures, put
@@ -62,7 +62,9 @@ def test_stale_transfer_steps_do_not_disturb_a_newer_transfer(given_up: int) -> 
     for move in (alone, disturbed):
         for _ in range(given_up):
             move.copy(4, [])
-            move.do(move.source, Restart(S0, NUMBER, move.source.machine.record(S0).copy_id))
+            move.do(
+                move.source, RestartTransfer(S0, NUMBER, move.source.machine.record(S0).copy_id)
+            )
 
     chunks = alone.copy(None, [])
 

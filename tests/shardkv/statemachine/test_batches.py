@@ -236,7 +236,7 @@ def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
         "the session now deduplicates the retry"
     )
     other = batch(second, 2, write(APPEND, b"a", b"x"))._replace(once=name)
-    assert group.apply(other) == Answer(Code.NAME_REUSED)
+    assert group.apply(other) == Answer(Code.IDEMPOTENCY_KEY_REUSED)
     assert group.get(b"a") == row(b"later", 2)
 
 

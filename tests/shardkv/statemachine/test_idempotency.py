@@ -15,12 +15,12 @@ from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import (
     PASS_TIME_MS_MAX,
     TOKEN_BYTES,
+    AdvanceShardAge,
     Freeze,
     IdempotencyKey,
     Install,
     Mutation,
     Op,
-    PassTime,
 )
 from shardkv.statemachine.idempotency import EXPIRED_PER_PASS_TIME, RETENTION_MS
 from shardkv.types import DONE, Answer, Code
@@ -35,7 +35,7 @@ def named(command: Mutation, name: int | bytes) -> Mutation:
 def pass_time(group: Group, ms: int) -> None:
     """Advance the shard's clock as a leader does, by at most an hour per command."""
     while ms:
-        assert group.apply(PassTime(S0, min(ms, PASS_TIME_MS_MAX))) == DONE
+        assert group.apply(AdvanceShardAge(S0, min(ms, PASS_TIME_MS_MAX))) == DONE
         ms -= min(ms, PASS_TIME_MS_MAX)
 
 
@@ -111,7 +111,7 @@ def test_reusing_an_idempotency_key_for_another_request_is_rejected() -> None:
         ),
         start=2,
     ):
-        assert group.apply(named(other, 1)) == Answer(Code.NAME_REUSED), seq
+        assert group.apply(named(other, 1)) == Answer(Code.IDEMPOTENCY_KEY_REUSED), seq
     assert group.get(b"k") == row(b"v", 1)
 
 
@@ -123,9 +123,11 @@ def test_idempotency_key_expires_and_is_deleted_after_a_day() -> None:
     assert names(group) == (100, 200)
     pass_time(group, RETENTION_MS - 1)
     late = named(append(session, 101, b"k", b"x", floor=101), 5)
-    assert group.apply(late) == Answer(Code.NAME_REUSED), "the record expires a millisecond later"
+    assert group.apply(late) == Answer(Code.IDEMPOTENCY_KEY_REUSED), (
+        "the record expires a millisecond later"
+    )
     assert names(group) == (100, 200)
-    assert group.apply(PassTime(S0, 1)) == DONE
+    assert group.apply(AdvanceShardAge(S0, 1)) == DONE
     assert names(group) == (0, 0)
     free = named(append(session, 102, b"k", b"x", floor=102), 5)
     assert group.apply(free) == ok(101)
@@ -163,7 +165,7 @@ def test_expired_idempotency_keys_are_ignored_and_deleted_in_batches() -> None:
     assert group.apply(again._replace(seq=count + 2)) == ok(count + 1), (
         "the key must be recorded again"
     )
-    assert group.apply(PassTime(S0, 0)) == DONE
+    assert group.apply(AdvanceShardAge(S0, 0)) == DONE
     assert names(group) == (1, 2)
     assert not group.machine.has_expired_records(group.rows, S0, RETENTION_MS)
 
@@ -202,7 +204,7 @@ def test_full_idempotency_table_rejects_only_new_keys() -> None:
     session, other = group.open(), group.open()
     for name in range(3):
         assert group.apply(named(append(session, name + 1, b"k", b"x"), name)) == ok(name + 1)
-    full = Answer(Code.NAMES_FULL, (3,))
+    full = Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (3,))
     before = group.copy(S0)
 
     fourth = named(append(session, 4, b"k", b"x"), 4)
@@ -221,9 +223,9 @@ def test_pass_time_is_rejected_for_an_unserved_shard() -> None:
     for command in configures((1, 1, 1, 1)):
         other.apply(command)
 
-    assert other.apply(PassTime(S0, 5)).code is Code.WRONG_GROUP
+    assert other.apply(AdvanceShardAge(S0, 5)).code is Code.WRONG_GROUP
     assert other.machine.idempotency_stats(other.rows, S0) is None
-    assert group.apply(PassTime(ShardId(99), 5)).code is Code.BAD_COMMAND
+    assert group.apply(AdvanceShardAge(ShardId(99), 5)).code is Code.BAD_COMMAND
 
 
 def test_idempotency_keys_migrate_with_their_shard() -> None:

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardkv.protocol.commands import NO_STAMP, Stamp
+from shardkv.protocol.commands import NO_STAMP, WriteStamp
 from shardkv.statemachine import key_history
 from shardkv.statemachine.key_history import BUCKET_TOMBSTONES, KeyHistory
 from shardkv.statemachine.rows import RowDamaged
@@ -49,7 +49,7 @@ def test_a_key_may_have_been_deleted_before_its_prefix_was_tracked() -> None:
 
 
 def test_a_stamp_is_current_until_someone_else_changes_the_key() -> None:
-    (history, rows), stamp = tracking(b""), Stamp(5, 1)
+    (history, rows), stamp = tracking(b""), WriteStamp(5, 1)
     history.record_writer(rows, b"k", 7, stamp)
     assert [history.last_writer(rows, b"k", at)[1] for at in (7, 8)] == [True, False]
 
@@ -62,7 +62,7 @@ def test_a_stamp_is_current_until_someone_else_changes_the_key() -> None:
 def test_a_truncated_row_stops_the_replica(kind: bytes) -> None:
     history, rows = tracking(b"cart/")
     history.record_delete(rows, b"cart/8", 3, NO_STAMP)
-    history.record_writer(rows, b"cart/7", 4, Stamp(5, 1))
+    history.record_writer(rows, b"cart/7", 4, WriteStamp(5, 1))
     ((key, row),) = rows.range(b"s" + kind, b"s" + kind + b"\xff")
     rows.put(key, row[:-1])
 

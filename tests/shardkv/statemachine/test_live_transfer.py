@@ -10,6 +10,7 @@ from shardkv import limits
 from shardkv.limits import RESTARTS_MAX
 from shardkv.protocol.commands import (
     ROWS_DONE,
+    AdvanceShardAge,
     Batch,
     BatchWrite,
     Chunk,
@@ -20,8 +21,7 @@ from shardkv.protocol.commands import (
     Install,
     Op,
     OpenSession,
-    PassTime,
-    Restart,
+    RestartTransfer,
     changes_cursor,
 )
 from shardkv.statemachine import chunks
@@ -32,7 +32,7 @@ from shardkv.types import DONE, Answer, Code, CopyId, Generation, SessionId
 from tests.support.stores import S0, A, B, Group, append, configures, delete, ok, put, row
 
 N1, N2 = ConfigNumber(1), ConfigNumber(2)
-OUT_OF_STEP = Answer(Code.OUT_OF_STEP)
+TRANSFER_MISMATCH = Answer(Code.TRANSFER_MISMATCH)
 FIRST, SECOND, THIRD = configures([A, A, A, A], [B, A, A, A], [A, A, A, A])
 
 
@@ -133,7 +133,7 @@ def test_source_serves_shard_during_transfer(pair: Pair) -> None:
         pytest.param(
             ExpireSessions(S0, ((SessionId(1), 3),)), [b"t1", b"t0"], id="a session is forgotten"
         ),
-        pytest.param(PassTime(S0, 5), [b"k"], id="the shard grows older"),
+        pytest.param(AdvanceShardAge(S0, 5), [b"k"], id="the shard grows older"),
         pytest.param(
             Batch(S0, SessionId(1), 4, 1, (BatchWrite(Op.PUT, b"new"), BatchWrite(Op.PUT, b"a"))),
             [b"v", b"dnew", b"da", b"b" + bytes(7) + b"\x01", b"t1"],
@@ -228,9 +228,9 @@ def test_replica_behind_the_transfer_rejects_pulls(pair: Pair) -> None:
     behind = Group(A)
     behind.apply(FIRST)
 
-    assert behind.pull_result(S0, N2) == OUT_OF_STEP
+    assert behind.pull_result(S0, N2) == TRANSFER_MISMATCH
     later = CopyId(pair.copy_id + 1)
-    assert pair.a.pull_result(S0, N2, b"", copy_id=later) == OUT_OF_STEP
+    assert pair.a.pull_result(S0, N2, b"", copy_id=later) == TRANSFER_MISMATCH
 
 
 def test_changes_are_coalesced_and_sent_in_bounded_chunks(
@@ -327,7 +327,7 @@ def test_install_is_rejected_until_all_changes_are_staged(pair: Pair, end: int) 
     cursor = pair.stage(pair.stage())
     pair.freeze()
 
-    assert pair.b.apply(Install(S0, N2, pair.copy_id, end)) == OUT_OF_STEP
+    assert pair.b.apply(Install(S0, N2, pair.copy_id, end)) == TRANSFER_MISMATCH
 
     assert pair.b.machine.record(S0).phase is Phase.ARRIVING
     assert cursor == changes_cursor(3)
@@ -339,10 +339,10 @@ def test_freeze_must_match_the_transfer_id_and_config_number(pair: Pair) -> None
     """S7."""
     before = dict(pair.a.rows.map)
 
-    assert pair.a.apply(Freeze(S0, N2, CopyId(pair.copy_id + 1))) == OUT_OF_STEP
-    assert pair.a.apply(Freeze(S0, ConfigNumber(3), pair.copy_id)) == OUT_OF_STEP
-    assert pair.a.apply(Freeze(S0, N1, pair.copy_id)) == Answer(Code.OLD, (2,))
-    assert pair.b.apply(Freeze(S0, N2, pair.copy_id)) == OUT_OF_STEP
+    assert pair.a.apply(Freeze(S0, N2, CopyId(pair.copy_id + 1))) == TRANSFER_MISMATCH
+    assert pair.a.apply(Freeze(S0, ConfigNumber(3), pair.copy_id)) == TRANSFER_MISMATCH
+    assert pair.a.apply(Freeze(S0, N1, pair.copy_id)) == Answer(Code.STALE_CONFIG, (2,))
+    assert pair.b.apply(Freeze(S0, N2, pair.copy_id)) == TRANSFER_MISMATCH
 
     assert pair.a.rows.map == before
 
@@ -374,7 +374,7 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     late = pair.a.pull(S0, 2)
     pair.write(delete(1, 4, b"a"))
 
-    assert pair.write(Restart(S0, N2, first_id)) == [DONE]
+    assert pair.write(RestartTransfer(S0, N2, first_id)) == [DONE]
 
     assert pair.copy_id > first_id and pair.a.machine.change_count(S0) == 0
     again = pair.a.pull_result(S0, N2, cursor, copy_id=first_id)
@@ -382,8 +382,8 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     assert (again.chunk.copy_id, again.chunk.cursor) == (pair.copy_id, b"")
     assert pair.b.apply(again.chunk) == DONE
     assert pair.b.machine.record(S0).generation > generation
-    assert pair.b.apply(late) == OUT_OF_STEP
-    assert pair.b.apply(Install(S0, N2, first_id, 0)) == OUT_OF_STEP
+    assert pair.b.apply(late) == TRANSFER_MISMATCH
+    assert pair.b.apply(Install(S0, N2, first_id, 0)) == TRANSFER_MISMATCH
     pair.b.restart()
     pair.freeze()
     assert pair.install(again.chunk.next_cursor) == DONE
@@ -396,13 +396,15 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
 
 def test_transfer_can_restart_any_number_of_times_until_frozen(pair: Pair) -> None:
     for _ in range(RESTARTS_MAX + 2):
-        assert pair.write(Restart(S0, N2, pair.copy_id)) == [DONE]
+        assert pair.write(RestartTransfer(S0, N2, pair.copy_id)) == [DONE]
     before = pair.a.machine.record(S0)
 
     assert before.restarts == RESTARTS_MAX, "the count is capped and only throttles writers"
-    assert pair.write(Freeze(S0, N2, CopyId(before.copy_id - 1))) == [OUT_OF_STEP]
+    assert pair.write(Freeze(S0, N2, CopyId(before.copy_id - 1))) == [TRANSFER_MISMATCH]
     assert pair.freeze() == DONE
-    assert pair.write(Restart(S0, N2, pair.copy_id)) == [OUT_OF_STEP], "a freeze is permanent"
+    assert pair.write(RestartTransfer(S0, N2, pair.copy_id)) == [TRANSFER_MISMATCH], (
+        "a freeze is permanent"
+    )
 
 
 def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
@@ -410,12 +412,15 @@ def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
     first = pair.copy_id
     index = CopyId(pair.a.index + 1)
 
-    assert pair.write(Restart(S0, N2, first), Restart(S0, N2, index)) == [DONE, OUT_OF_STEP]
+    assert pair.write(RestartTransfer(S0, N2, first), RestartTransfer(S0, N2, index)) == [
+        DONE,
+        TRANSFER_MISMATCH,
+    ]
 
     chunk = pair.a.pull(S0, 2)
     newer, newest = (chunk._replace(copy_id=CopyId(chunk.copy_id + more)) for more in (1, 2))
     pair.b.apply(chunk)
-    assert pair.b.entry(newer, newest) == [DONE, OUT_OF_STEP]
+    assert pair.b.entry(newer, newest) == [DONE, TRANSFER_MISMATCH]
     assert pair.b.machine.record(S0).generation == Generation(pair.b.index)
 
 
@@ -453,5 +458,5 @@ def test_restarted_transfers_share_one_memory_budget() -> None:
     for number in range(4):
         shard = ShardId(number)
         copy_id = group.machine.record(shard).copy_id
-        assert group.apply(Restart(shard, N2, copy_id)) == DONE
+        assert group.apply(RestartTransfer(shard, N2, copy_id)) == DONE
     assert 0 < may_take() <= LATEST_BYTES_MAX

@@ -16,16 +16,16 @@ from shardkv.backup.restore import rewrite_group
 from shardkv.migration.plan import ConfirmTakeover, Pull, due_steps
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
-    Abandoned,
-    At,
+    AbandonTransfer,
     Command,
     Drop,
     Freeze,
     Install,
     OpenSession,
-    Raise,
-    Renew,
+    RaiseFeatureLevel,
+    RecoverMigration,
     RenewTtls,
+    WithShardTimes,
 )
 from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
@@ -138,8 +138,8 @@ def given_up(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig
     )
 
 
-def abandoned(config: ShardConfig, *, arriving: bool) -> Abandoned:
-    return Abandoned(encode_config(config), arriving)
+def abandoned(config: ShardConfig, *, arriving: bool) -> AbandonTransfer:
+    return AbandonTransfer(encode_config(config), arriving)
 
 
 def on_its_way(frozen: bool) -> tuple[Group, History]:
@@ -391,12 +391,12 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
         assert to.apply(chunk) == DONE
         cursor = chunk.next_cursor
 
-    behind = Answer(Code.OUT_OF_STEP)
+    behind = Answer(Code.TRANSFER_MISMATCH)
     assert survivor.pull_result(S0, N2, b"") == behind, "no pull before the transfer is renewed"
     frozen_too = Freeze(S0, N2, to.machine.record(S0).copy_id)
     assert survivor.apply(frozen_too) == DONE
     assert survivor.pull_result(S0, N2, cursor) == behind, "not even if the shard is frozen"
-    step = Renew(S0, N2, ConfigNumber(3), arriving=False)
+    step = RecoverMigration(S0, N2, ConfigNumber(3), arriving=False)
     assert (
         due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)[0]
         == step
@@ -433,10 +433,10 @@ def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
     survivor, _, history = forgotten()
     to = target(history)
     for group in (survivor, to):
-        group.apply(Raise(3))
+        group.apply(RaiseFeatureLevel(3))
     ends = RenewTtls(S0, ((b"k", Version(1)),), (1_000,), SessionId(1), 2, 1)
-    assert survivor.apply(At(((S0, 5),), 0, encode(ends))) == ok()
-    assert survivor.apply(Renew(S0, N2, N3, arriving=False)) == DONE
+    assert survivor.apply(WithShardTimes(((S0, 5),), 0, encode(ends))) == ok()
+    assert survivor.apply(RecoverMigration(S0, N2, N3, arriving=False)) == DONE
     copy_id = survivor.machine.record(S0).copy_id
     while (pulled := survivor.pulled(S0, 2, to.machine.record(S0).cursor)).chunk is not None:
         assert to.apply(pulled.chunk) == DONE
@@ -471,18 +471,18 @@ def test_recovered_leaving_group_does_not_serve_unfrozen_shards() -> None:
 
     assert survivor.get(b"k") == Answer(Code.WRONG_GROUP, (2,))
     steps = due_steps(N2, survivor.machine.migrating, survivor.machine.change_count, recovered=N3)
-    assert steps == tuple(Renew(shard, N2, N3, arriving=False) for shard in (S0, S1))
+    assert steps == tuple(RecoverMigration(shard, N2, N3, arriving=False) for shard in (S0, S1))
     survivor.restart()
 
 
 def test_transfer_ids_increase_across_recoveries() -> None:
     survivor, _, _ = forgotten()
-    survivor.apply(Renew(S0, N2, ConfigNumber(5), arriving=False))
+    survivor.apply(RecoverMigration(S0, N2, ConfigNumber(5), arriving=False))
     first = survivor.machine.record(S0).copy_id
 
     again, _, _ = forgotten()
     again.index += 7
-    again.apply(Renew(S0, N2, ConfigNumber(6), arriving=False))
+    again.apply(RecoverMigration(S0, N2, ConfigNumber(6), arriving=False))
 
     assert again.machine.record(S0).copy_id > first > 2**40
 
@@ -496,7 +496,7 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
         group.apply(configure(config))
         source.apply(configure(config))
     shard = ShardId(2)
-    step = Renew(shard, N2, N3, arriving=True)
+    step = RecoverMigration(shard, N2, N3, arriving=True)
     group.machine.set_uuid(NEW)
     pull = due_steps(N2, group.machine.migrating, group.machine.change_count, recovered=N3)
     assert pull == (Pull(shard, N2, B, NO_COPY, b""),)
@@ -505,11 +505,11 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
     source.apply(Freeze(shard, N2, record.copy_id))
     assert isinstance(source.pull_result(shard, N2, b""), PullResult)
     source.apply(Drop(shard, N2))
-    assert source.pull_result(shard, N2, b"") == Answer(Code.OLD, (N2,))
-    assert source.pull_result(shard, N3, b"").code is Code.OUT_OF_STEP  # type: ignore[union-attr]
+    assert source.pull_result(shard, N2, b"") == Answer(Code.STALE_CONFIG, (N2,))
+    assert source.pull_result(shard, N3, b"").code is Code.TRANSFER_MISMATCH  # type: ignore[union-attr]
 
     assert group.apply(step) == DONE
-    assert group.apply(step).code is Code.OUT_OF_STEP
+    assert group.apply(step).code is Code.TRANSFER_MISMATCH
 
     assert group.machine.record(shard).phase is Phase.SERVING
     assert group.get(b"k", shard) == Answer(Code.WRONG_GROUP, (2,)), (
@@ -526,9 +526,15 @@ def test_unrecovered_group_renews_no_transfers() -> None:
     survivor, _, _ = forgotten()
 
     assert due_steps(N2, survivor.machine.migrating, survivor.machine.change_count) == ()
-    assert survivor.apply(Renew(S1, N2, N3, arriving=False)).code is Code.OUT_OF_STEP
-    assert survivor.apply(Renew(S0, N3, N3, arriving=False)).code is Code.OUT_OF_STEP
-    assert survivor.apply(Renew(S0, N2, N3, arriving=True)).code is Code.OUT_OF_STEP
+    assert (
+        survivor.apply(RecoverMigration(S1, N2, N3, arriving=False)).code is Code.TRANSFER_MISMATCH
+    )
+    assert (
+        survivor.apply(RecoverMigration(S0, N3, N3, arriving=False)).code is Code.TRANSFER_MISMATCH
+    )
+    assert (
+        survivor.apply(RecoverMigration(S0, N2, N3, arriving=True)).code is Code.TRANSFER_MISMATCH
+    )
 
 
 def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
@@ -536,7 +542,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     before then, and returns. Configuration 4 then records the group's new UUID."""
     survivor, _, history = forgotten()
     to = target(history)
-    survivor.apply(Renew(S0, N2, ConfigNumber(4), arriving=False))
+    survivor.apply(RecoverMigration(S0, N2, ConfigNumber(4), arriving=False))
     copy = survivor.machine.record(S0).copy_id
     pulled = survivor.pull_result(S0, N2, b"")
     assert isinstance(pulled, PullResult) and pulled.chunk is not None
@@ -567,7 +573,7 @@ def test_restored_group_reuses_no_session_id_or_version() -> None:
     group.apply(configure(history.then(A, A, B, B)))
     session = group.open(S0)
     assert group.apply(put(session, 1, b"k", b"v")) == ok(1)
-    group.apply(Raise(3))
+    group.apply(RaiseFeatureLevel(3))
     of_today = renamed(history.configs[-1])
 
     overlay = Overlay(group.rows)

@@ -11,7 +11,7 @@ from shardkv.protocol.commands import (
     Finish,
     Op,
     Prepare,
-    Raise,
+    RaiseFeatureLevel,
     TrackKeys,
     TransactionId,
 )
@@ -33,7 +33,7 @@ TRANSACTION = TransactionId(ShardId(1), SessionId(1), 1)
 def filled(level: int = FORMAT, value: bytes = b"v") -> tuple[Group, SessionId]:
     """Return a group that stores `KEYS`, and an unused session."""
     group = served()
-    group.apply(Raise(level))
+    group.apply(RaiseFeatureLevel(level))
     group.apply(TrackKeys(S0, (b"k",)))
     writer = group.open()
     group.entry(*[put(writer, seq, key, value) for seq, key in enumerate(KEYS, 1)])
@@ -113,7 +113,7 @@ def test_a_step_waits_for_a_prepared_transaction(
 def test_a_group_below_level_6_rejects_a_step() -> None:
     group, session = filled(FORMAT - 1)
 
-    assert group.apply(step(session, 1)).code is Code.TOO_EARLY
+    assert group.apply(step(session, 1)).code is Code.FEATURE_LEVEL_TOO_LOW
     assert left(group) == [*KEYS]
 
 
@@ -131,8 +131,8 @@ def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -
     group, session = filled()
     group.entry(put(group.open(), 1, b"k4", TREE_HEAD))
     command = step(session, 1)._replace(defers=True)
-    assert group.apply(command).code is Code.TOO_EARLY
-    group.apply(Raise(DEFERRING_FORMAT))
+    assert group.apply(command).code is Code.FEATURE_LEVEL_TOO_LOW
+    group.apply(RaiseFeatureLevel(DEFERRING_FORMAT))
 
     for _ in range(2):
         facts = group.apply(command).facts

@@ -41,7 +41,7 @@ from tests.support.stores import (
     row,
 )
 
-OUT_OF_STEP = Answer(Code.OUT_OF_STEP)
+TRANSFER_MISMATCH = Answer(Code.TRANSFER_MISMATCH)
 N1, N2, N3, N4 = (ConfigNumber(n) for n in (1, 2, 3, 4))
 
 
@@ -199,9 +199,9 @@ def test_configurations_are_taken_one_by_one_and_in_order(cluster: Cluster) -> N
     c = cluster[C]
     before = dict(c.rows.map)
 
-    assert c.apply(cluster.history[3]) == Answer(Code.NOT_NEXT, (2,))
+    assert c.apply(cluster.history[3]) == Answer(Code.CONFIG_OUT_OF_ORDER, (2,))
     assert c.apply(cluster.history[1]) == DONE  # a retry
-    assert c.apply(cluster.history[0]) == Answer(Code.OLD, (2,))
+    assert c.apply(cluster.history[0]) == Answer(Code.STALE_CONFIG, (2,))
 
     assert c.rows.map == before
 
@@ -211,7 +211,7 @@ def test_next_config_waits_for_migrating_shards(cluster: Cluster, gid: GroupId) 
     """S5: the source waits until it has dropped the shard, the destination until it has installed
     it."""
     group, third = cluster[gid], cluster.history[2]
-    unsettled = Answer(Code.UNSETTLED, (2,))
+    unsettled = Answer(Code.MIGRATION_IN_PROGRESS, (2,))
 
     assert group.apply(third) == unsettled
     install = cluster.copy(S0, 2, cluster[A], cluster[B])
@@ -294,7 +294,7 @@ def test_chunk_must_match_the_cursor_and_transfer_id(cluster: Cluster) -> None:
     first = a.pull(S0, 2, bytes_max=1)
     second = a.pull(S0, 2, first.next_cursor, bytes_max=1)
     third = a.pull(S0, 2, second.next_cursor, bytes_max=1)
-    assert b.apply(second) == OUT_OF_STEP  # before the first chunk
+    assert b.apply(second) == TRANSFER_MISMATCH  # before the first chunk
     assert b.apply(first) == DONE
     assert b.apply(second) == DONE
     staged = dict(b.rows.map)
@@ -310,8 +310,8 @@ def test_chunk_must_match_the_cursor_and_transfer_id(cluster: Cluster) -> None:
         third._replace(shard=S3),
         third._replace(shard=S1),
     ):
-        assert b.apply(wrong) == OUT_OF_STEP, wrong
-    assert b.apply(third._replace(number=N1)) == Answer(Code.OLD, (2,))
+        assert b.apply(wrong) == TRANSFER_MISMATCH, wrong
+    assert b.apply(third._replace(number=N1)) == Answer(Code.STALE_CONFIG, (2,))
 
     assert b.rows.map == staged
 
@@ -339,14 +339,14 @@ def test_only_an_outgoing_shard_can_be_pulled(cluster: Cluster) -> None:
         return cluster[group].pull_result(shard, number)
 
     assert a.record(S0).phase is Phase.LEAVING and b.record(S0).phase is Phase.ARRIVING
-    assert pulled(A, S1, 2) == OUT_OF_STEP  # serving
-    assert pulled(A, S0, 3) == OUT_OF_STEP  # not yet frozen for 3
-    assert pulled(A, S0, 1) == Answer(Code.OLD, (2,))
-    assert pulled(A, S3, 2) == OUT_OF_STEP  # never owned
-    assert pulled(B, S0, 2) == OUT_OF_STEP  # still arriving
+    assert pulled(A, S1, 2) == TRANSFER_MISMATCH  # serving
+    assert pulled(A, S0, 3) == TRANSFER_MISMATCH  # not yet frozen for 3
+    assert pulled(A, S0, 1) == Answer(Code.STALE_CONFIG, (2,))
+    assert pulled(A, S3, 2) == TRANSFER_MISMATCH  # never owned
+    assert pulled(B, S0, 2) == TRANSFER_MISMATCH  # still arriving
     assert pulled(A, ShardId(99), 2) == Answer(Code.BAD_COMMAND)
     cluster.hand_over(S0, 2, A, B)
-    assert pulled(A, S0, 2) == Answer(Code.OLD, (2,))  # dropped: the target has it
+    assert pulled(A, S0, 2) == Answer(Code.STALE_CONFIG, (2,))  # dropped: the target has it
 
 
 # Install and drop
@@ -358,9 +358,9 @@ def test_install_requires_the_complete_transfer(cluster: Cluster) -> None:
     chunk = a.pull(S0, 2, bytes_max=1)
     install = Install(S0, N2, chunk.copy_id, 0)
 
-    assert b.apply(install) == OUT_OF_STEP
+    assert b.apply(install) == TRANSFER_MISMATCH
     b.apply(chunk)
-    assert b.apply(install) == OUT_OF_STEP
+    assert b.apply(install) == TRANSFER_MISMATCH
     b.apply(a.pull(S0, 2, chunk.next_cursor))
     for wrong in (
         install._replace(end=1),
@@ -368,8 +368,8 @@ def test_install_requires_the_complete_transfer(cluster: Cluster) -> None:
         install._replace(number=N3),
         install._replace(shard=S3),
     ):
-        assert b.apply(wrong) == OUT_OF_STEP
-    assert b.apply(install._replace(number=N1)) == Answer(Code.OLD, (2,))
+        assert b.apply(wrong) == TRANSFER_MISMATCH
+    assert b.apply(install._replace(number=N1)) == Answer(Code.STALE_CONFIG, (2,))
     assert phase(b) is Phase.ARRIVING
 
     assert b.apply(install) == DONE
@@ -381,11 +381,11 @@ def test_drop_requires_a_frozen_shard_and_matching_config(cluster: Cluster) -> N
     """S7, S8."""
     a = cluster[A]
     before = dict(a.rows.map)
-    assert a.apply(Drop(S1, N1)) == OUT_OF_STEP  # serving
-    assert a.apply(Drop(S0, N3)) == OUT_OF_STEP  # a future configuration
-    assert a.apply(Drop(S3, N2)) == OUT_OF_STEP  # never owned
-    assert a.apply(Drop(S0, N1)) == Answer(Code.OLD, (2,))
-    assert cluster[B].apply(Drop(S0, N2)) == OUT_OF_STEP  # still arriving
+    assert a.apply(Drop(S1, N1)) == TRANSFER_MISMATCH  # serving
+    assert a.apply(Drop(S0, N3)) == TRANSFER_MISMATCH  # a future configuration
+    assert a.apply(Drop(S3, N2)) == TRANSFER_MISMATCH  # never owned
+    assert a.apply(Drop(S0, N1)) == Answer(Code.STALE_CONFIG, (2,))
+    assert cluster[B].apply(Drop(S0, N2)) == TRANSFER_MISMATCH  # still arriving
     assert a.rows.map == before
 
     cluster.hand_over(S0, 2, A, B)
@@ -446,13 +446,13 @@ def test_late_steps_do_not_affect_a_shard_that_moved_back() -> None:
     before = dict(a.rows.map)
 
     for command in (late, Install(S0, N2, late.copy_id, 0), Drop(S0, N2)):
-        assert a.apply(command) == Answer(Code.OLD, (3,))
-        assert b.apply(command) == Answer(Code.OLD, (3,))
+        assert a.apply(command) == Answer(Code.STALE_CONFIG, (3,))
+        assert b.apply(command) == Answer(Code.STALE_CONFIG, (3,))
 
     assert a.rows.map == before
     assert a.get(b"k") == row(b"second", 2)
     cluster.configure(4)
-    assert b.apply(late) == Answer(Code.OLD, (4,))
+    assert b.apply(late) == Answer(Code.STALE_CONFIG, (4,))
     cluster.hand_over(S0, 4, A, B)
     assert b.get(b"k") == row(b"second", 2)
 
@@ -489,7 +489,7 @@ def test_parked_shard_migrates_from_its_last_owner() -> None:
     cluster.configure(2)
     assert phase(a) is Phase.PARKED and a.machine.migrating == ()
     assert a.apply(put(1, 2, b"k", b"late")) == Answer(Code.WRONG_GROUP, (2,))
-    assert a.pull_result(S0, N4, b"") == OUT_OF_STEP  # A may be behind: see `pull`
+    assert a.pull_result(S0, N4, b"") == TRANSFER_MISMATCH  # A may be behind: see `pull`
     cluster.configure(3)
     for shard in (S1, ShardId(2), S3):
         cluster.hand_over(shard, 3, A, C)

@@ -25,8 +25,8 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Op,
-    Part,
-    Raise,
+    Participant,
+    RaiseFeatureLevel,
 )
 from shardkv.statemachine import execution, transactions, two_phase_commit
 from shardkv.statemachine.change_log import ChangeTrackingRows
@@ -78,7 +78,7 @@ class Shop(World):
 
     def ask(self) -> None:
         if self.rng.random() < 0.05:
-            self.bag.append(Proposal(self.rng.choice(GIDS), Raise()))
+            self.bag.append(Proposal(self.rng.choice(GIDS), RaiseFeatureLevel()))
         if self.rng.random() < 0.5:
             super().ask()
             return
@@ -97,7 +97,7 @@ class Shop(World):
         serving = [gid for gid in GIDS if self.phase(gid, home) in SERVING_PHASES]
         self.bag.append(Proposal(self.rng.choice((*serving, *serving, *GIDS)), commit))
 
-    def part(self, shard: ShardId, value: bytes) -> Part:
+    def part(self, shard: ShardId, value: bytes) -> Participant:
         rng = self.rng
         checks = [self.check_of(shard) for _ in range(rng.randint(0, 2))]
         writes: list[BatchWrite | Addition] = [self.write(value) for _ in range(rng.randint(0, 2))]
@@ -105,7 +105,7 @@ class Shop(World):
             writes.append(Addition(COUNTER, rng.choice((1, -3, 5, INTEGER_MAX))))
         if rng.random() < 0.1:
             writes.append(BatchWrite(Op.PUT, COUNTER, rng.choice((b"7", b"-2", b"none", b"+1"))))
-        return Part(shard, tuple(checks), tuple(writes))
+        return Participant(shard, tuple(checks), tuple(writes))
 
     def check_of(self, shard: ShardId) -> Check:
         key = self.rng.choice((*KEYS, COUNTER))
@@ -142,7 +142,7 @@ class Shop(World):
 
         changed = dict(overlay.writes()) != writes
         if level < 2:
-            assert answer == Answer(Code.TOO_EARLY, (level,))
+            assert answer == Answer(Code.FEATURE_LEVEL_TOO_LOW, (level,))
         elif not served[command.shard]:
             assert answer.code in ELSEWHERE, ("S9", command, answer)
         else:
@@ -151,7 +151,7 @@ class Shop(World):
             self.saw(f"commit {answer.code.name}")
             if answer.code is Code.OK and moving and self.models != before:
                 self.saw("written while a part moved")
-            if answer.code is not Code.ELSEWHERE:
+            if answer.code is not Code.SHARD_NOT_LOCAL:
                 return
         assert not changed, ("a refusal that is not final leaves no trace", command, answer)
 
@@ -165,10 +165,10 @@ class Shop(World):
         def do() -> Answer:
             for part in command.parts:
                 if not served[part.shard]:
-                    return Answer(Code.ELSEWHERE, (part.shard,))
+                    return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
             return self.whole(command)
 
-        return model.once(command, do, {Code.ELSEWHERE})
+        return model.once(command, do, {Code.SHARD_NOT_LOCAL})
 
     def whole(self, command: Commit) -> Answer:
         checks = [(part.shard, check) for part in command.parts for check in part.checks]
@@ -215,7 +215,7 @@ def run(seed: int, events: int = 2000) -> Shop:
 
 SEEN = (
     "commit OK", "commit CHECK_FAILED", "commit VERSION_MISMATCH", "commit NOT_A_NUMBER",
-    "commit ELSEWHERE", "commit answered from the table", "written while a part moved",
+    "commit SHARD_NOT_LOCAL", "commit answered from the table", "written while a part moved",
 )  # fmt: skip
 
 
@@ -236,7 +236,7 @@ def elsewhere_is_final(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, home: object, command: Commit, rows: Rows) -> Answer:
         answer = commit(self, home, command, rows)  # type: ignore[arg-type]
-        if answer.code is Code.ELSEWHERE:
+        if answer.code is Code.SHARD_NOT_LOCAL:
             held = self.shards[command.shard]
             execution.record_result(
                 held, command, command.digest, answer, self.track_changes(held, rows)
@@ -281,7 +281,7 @@ def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
     """Keep the highest versions that the writes of a rejected transaction left in memory."""
     transact = transactions.transact
 
-    def broken(self: StoreMachine, parts: tuple[Part, ...], rows: Rows) -> Answer:
+    def broken(self: StoreMachine, parts: tuple[Participant, ...], rows: Rows) -> Answer:
         before = [held.highest for held in self.shards]
         answer = transact(self, parts, rows)
         if answer.code is Code.VERSION_MISMATCH:

@@ -1,4 +1,4 @@
-"""Tests for how a home shard (coordinator) stores outcomes and how `Forget` removes them."""
+"""Tests for how a home shard (coordinator) stores and removes outcomes."""
 
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import (
@@ -7,12 +7,12 @@ from shardkv.protocol.commands import (
     CheckKind,
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Op,
-    Part,
+    Participant,
     Prepare,
-    Raise,
-    Settle,
+    RaiseFeatureLevel,
+    ResolveOutcome,
     TransactionId,
 )
 from shardkv.types import DONE, Code
@@ -28,20 +28,20 @@ class Home:
         self.history = History()
         self.group = Group(B)
         self.group.apply(configure(self.history.then(A, A, B, B)))
-        self.group.apply(Raise(3))
+        self.group.apply(RaiseFeatureLevel(3))
         self.session = self.group.open(S2)
 
     def id(self, seq: int) -> TransactionId:
         return TransactionId(S2, self.session, seq)
 
     def commit(self, *seqs: int) -> None:
-        part = Part(S2, (), (BatchWrite(Op.PUT, b"key", b"value"),))
+        part = Participant(S2, (), (BatchWrite(Op.PUT, b"key", b"value"),))
         for seq in seqs:
             answer = self.group.apply(Commit(S2, self.session, seq, 1, (part,), PARTICIPANTS))
             assert answer.code is Code.OK
 
     def forget(self, *seqs: int) -> None:
-        assert self.group.apply(Forget(S2, tuple(map(self.id, seqs)))) == DONE
+        assert self.group.apply(ForgetOutcomes(S2, tuple(map(self.id, seqs)))) == DONE
 
     def outcomes(self) -> dict[int, tuple[ShardId, ...]]:
         return {id_.seq: others for id_, others in self.group.machine.commit_records()}
@@ -120,17 +120,17 @@ def test_an_outcome_answers_settle_after_the_session_has_dropped_its_reply() -> 
     home.commit(1)
     home.group.apply(put(home.session, 2, b"other", b"", shard=S2, floor=2))
 
-    assert home.group.apply(Settle(S2, home.session, 1, 1)) == ok(1)
+    assert home.group.apply(ResolveOutcome(S2, home.session, 1, 1)) == ok(1)
 
 
 def test_a_refused_commit_leaves_no_outcome() -> None:
     home = Home()
-    part = Part(S2, (Check(CheckKind.VERSION, b"absent", 7),), ())
+    part = Participant(S2, (Check(CheckKind.VERSION, b"absent", 7),), ())
 
     refused = home.group.apply(Commit(S2, home.session, 1, 1, (part,), PARTICIPANTS))
 
     assert refused.code is Code.CHECK_FAILED
-    assert home.group.apply(Settle(S2, home.session, 1, 1)) == ok(0)
+    assert home.group.apply(ResolveOutcome(S2, home.session, 1, 1)) == ok(0)
 
 
 def test_a_migrating_shard_logs_new_and_forgotten_outcomes_for_its_next_owner() -> None:
@@ -154,5 +154,5 @@ def test_a_frozen_shard_neither_offers_nor_forgets_its_outcomes() -> None:
     home.group.apply(configure(home.history.then(0, 0, 0, 0)))
 
     assert home.outcomes() == {}
-    assert home.group.apply(Forget(S2, (home.id(1),))) != DONE
+    assert home.group.apply(ForgetOutcomes(S2, (home.id(1),))) != DONE
     assert home.slots() == [0]

@@ -4,7 +4,7 @@ import pytest
 
 from raft.types import GroupId, Index
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.protocol.commands import Restart
+from shardkv.protocol.commands import RestartTransfer
 from shardkv.statemachine import transitions
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -18,7 +18,9 @@ FROZEN = MOVING._replace(phase=Phase.LEAVING)
 
 
 def test_restart_assigns_a_new_transfer_id() -> None:
-    after = transitions.restart(MOVING, Restart(ShardId(3), ConfigNumber(4), CopyId(17)), Index(30))
+    after = transitions.restart(
+        MOVING, RestartTransfer(ShardId(3), ConfigNumber(4), CopyId(17)), Index(30)
+    )
 
     assert after == MOVING._replace(copy_id=CopyId(30), restarts=2)
 
@@ -34,9 +36,9 @@ def test_restart_assigns_a_new_transfer_id() -> None:
 def test_out_of_step_restart_changes_nothing(record: ShardRecord, copy_id: int) -> None:
     """Restarting a frozen transfer would allow writes that the destination never receives. A step
     that no phase allows would stop every replica of the group."""
-    step = Restart(ShardId(3), ConfigNumber(4), CopyId(copy_id))
+    step = RestartTransfer(ShardId(3), ConfigNumber(4), CopyId(copy_id))
 
-    assert transitions.restart(record, step, Index(30)) == transitions.OUT_OF_STEP
+    assert transitions.restart(record, step, Index(30)) == transitions.TRANSFER_MISMATCH
 
 
 @pytest.mark.parametrize(

@@ -15,24 +15,24 @@ from shardctrler.types import ShardId
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
-    At,
     Batch,
     BatchWrite,
     Check,
     CheckKind,
     Commit,
-    Expire,
+    ExpireKeys,
     ExpireSessions,
     Finish,
-    Forget,
+    ForgetOutcomes,
     IdempotencyKey,
     Op,
-    Part,
+    Participant,
     Prepare,
-    Raise,
+    RaiseFeatureLevel,
     RenewTtls,
-    Settle,
+    ResolveOutcome,
     TransactionId,
+    WithShardTimes,
 )
 from shardkv.statemachine import transaction_table
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
@@ -53,7 +53,7 @@ from tests.support.stores import (
     row,
 )
 
-GONE, TAKEN = Answer(Code.GONE), Answer(Code.TAKEN)
+GONE, LOCK_CONFLICT = Answer(Code.TRANSACTION_NOT_FOUND), Answer(Code.LOCK_CONFLICT)
 
 
 class Bank:
@@ -67,7 +67,7 @@ class Bank:
         config = configure(self.history.then(A, A, B, B))
         for group in (self.a, self.b):
             group.apply(config)
-            group.apply(Raise(3))
+            group.apply(RaiseFeatureLevel(3))
         self.in_a, self.in_b = self.a.open(S0), self.b.open(S2)
 
     def prepare(self, seq: int, key: bytes = b"a", *, floor: int = 1) -> Prepare:
@@ -76,7 +76,9 @@ class Bank:
         return Prepare(*at, self.id(seq), floor, (), (write, Addition(b"n" + key, 5)))
 
     def commit(self, seq: int, *, floor: int = 1) -> Commit:
-        part = Part(S2, (Check(CheckKind.VERSION, b"b", 0),), (BatchWrite(Op.PUT, b"c", b"y"),))
+        part = Participant(
+            S2, (Check(CheckKind.VERSION, b"b", 0),), (BatchWrite(Op.PUT, b"c", b"y"),)
+        )
         return Commit(S2, self.in_b, seq, floor, (part,), (S0,))
 
     def id(self, seq: int) -> TransactionId:
@@ -92,7 +94,7 @@ def test_transaction_runs_from_prepare_to_forget() -> None:
     assert a.get(b"a") == LOCKED == a.apply(append(bank.in_a, 10, b"a", b"!"))
     assert a.get(b"other") == ABSENT
     assert b.apply(bank.commit(1)) == ok(1)
-    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1)
+    assert b.apply(ResolveOutcome(S2, bank.in_b, 1, 1)) == ok(1)
     a.restart()
     a.machine.set_uuid(OLD)
     assert a.apply(Finish(S0, bank.id(1), True)) == DONE == a.apply(Finish(S0, bank.id(1), False))
@@ -101,11 +103,11 @@ def test_transaction_runs_from_prepare_to_forget() -> None:
     assert a.apply(append(bank.in_a, 10, b"a", b"!")) == ok(3), (
         "the blocked write must not have been recorded"
     )
-    assert b.apply(Forget(S2, (bank.id(1),))) == DONE
+    assert b.apply(ForgetOutcomes(S2, (bank.id(1),))) == DONE
     assert list(b.machine.commit_records()) == list(a.machine.prepared_parts()) == []
-    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1), "the session still has the result"
+    assert b.apply(ResolveOutcome(S2, bank.in_b, 1, 1)) == ok(1), "the session still has the result"
     assert b.apply(put(bank.in_b, 3, b"d", b"", shard=S2, floor=3)) == ok(2)
-    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == GONE
+    assert b.apply(ResolveOutcome(S2, bank.in_b, 1, 1)) == GONE
 
 
 def test_commit_with_an_unknown_participant_shard_is_rejected() -> None:
@@ -127,12 +129,12 @@ def test_renewing_a_key_with_a_prepared_write_returns_locked(
     assert bank.a.apply(put(bank.in_a, 9, b"k", b"before")) == ok(1)
     write = BatchWrite(Op.PUT, b"k", b"v", None, 5000)
     prepare = Prepare(S0, bank.in_a, 1, 1, bank.id(1), 1, (), (write,))
-    assert bank.a.apply(At(((S0, 10),), 0, encode(prepare))) == ok(2)
+    assert bank.a.apply(WithShardTimes(((S0, 10),), 0, encode(prepare))) == ok(2)
     assert bank.b.apply(bank.commit(1)) == ok(1)
     renewal = RenewTtls(S0, ((b"k", Version(2)),))
     if has_number:
         renewal = renewal._replace(ttls=(9000,), session=bank.in_a, seq=10, floor=1)
-    told = At(((S0, 20),), 0, encode(renewal))
+    told = WithShardTimes(((S0, 20),), 0, encode(renewal))
 
     assert bank.a.apply(told) == LOCKED
 
@@ -143,34 +145,34 @@ def test_renewing_a_key_with_a_prepared_write_returns_locked(
 def test_locked_key_does_not_block_renewal_of_other_keys() -> None:
     bank = Bank()
     lasting = BatchWrite(Op.PUT, b"o", b"v", None, 5000)
-    alone = Commit(S0, bank.in_a, 2, 1, (Part(S0, (), (lasting,)),))
-    assert bank.a.apply(At(((S0, 10),), 0, encode(alone))) == ok(1)
+    alone = Commit(S0, bank.in_a, 2, 1, (Participant(S0, (), (lasting,)),))
+    assert bank.a.apply(WithShardTimes(((S0, 10),), 0, encode(alone))) == ok(1)
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
     renewal = RenewTtls(S0, ((b"a", Version(7)), (b"o", Version(1))))
 
-    assert bank.a.apply(At(((S0, 4000),), 0, encode(renewal))) == LOCKED
+    assert bank.a.apply(WithShardTimes(((S0, 4000),), 0, encode(renewal))) == LOCKED
 
-    assert bank.a.apply(Expire(S0, 8999, 0, 10)) == ok(0)
-    assert bank.a.apply(Expire(S0, 9000, 0, 10)) == ok(1)
+    assert bank.a.apply(ExpireKeys(S0, 8999, 0, 10)) == ok(0)
+    assert bank.a.apply(ExpireKeys(S0, 9000, 0, 10)) == ok(1)
 
 
 def test_recovered_home_rejects_a_late_commit_from_an_old_session() -> None:
-    """The home is recovered from a survivor that lacks the `Settle`, and then the `Commit`
+    """The home is recovered from a survivor that lacks the `ResolveOutcome`, and then the `Commit`
     arrives."""
     history = History()
     survivor = Group(A)
     survivor.machine.set_uuid(OLD)
     survivor.apply(configure(history.then(A, A, B, B)))
-    survivor.apply(Raise(3))
+    survivor.apply(RaiseFeatureLevel(3))
     session = survivor.open(S0)
     assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1)
     survivor.machine.set_uuid(NEW)
     survivor.apply(configure(renamed(history.configs[-1])))
 
-    part = Part(S0, (), (BatchWrite(Op.PUT, b"k", b"late"),))
+    part = Participant(S0, (), (BatchWrite(Op.PUT, b"k", b"late"),))
     late = Commit(S0, session, 2, 1, (part,), (S2,))
     assert survivor.apply(late) == Answer(Code.SESSION_EXPIRED)
-    assert survivor.apply(Settle(S0, session, 2, 1)) == GONE
+    assert survivor.apply(ResolveOutcome(S0, session, 2, 1)) == GONE
     prepare = Prepare(S0, session, 3, 1, TransactionId(S2, session, 1), 1, (), part.writes)
     assert survivor.apply(prepare) == Answer(Code.SESSION_EXPIRED)
 
@@ -191,11 +193,11 @@ def test_reset_home_shard_reports_its_transactions_as_gone() -> None:
     heir.apply(configure(bank.history.configs[1]))
 
     heir.apply(configure(given_up(bank.history.configs[-1], B)))
-    heir.apply(Raise(3))
+    heir.apply(RaiseFeatureLevel(3))
 
-    assert heir.apply(Settle(*bank.id(1), 1)) == GONE
+    assert heir.apply(ResolveOutcome(*bank.id(1), 1)) == GONE
     assert heir.apply(bank.commit(1)) == Answer(Code.SESSION_EXPIRED)
-    assert heir.apply(Forget(S2, (bank.id(1),))) == DONE
+    assert heir.apply(ForgetOutcomes(S2, (bank.id(1),))) == DONE
     assert bank.a.apply(Finish(S0, bank.id(1), False)) == DONE
     assert bank.a.get(b"a") == ABSENT
 
@@ -209,8 +211,10 @@ def test_expired_session_cannot_commit_but_keeps_its_outcomes() -> None:
     assert bank.b.apply(ExpireSessions(S2, ((bank.in_b, 1),))) == ok(1)
     assert bank.a.apply(ExpireSessions(S0, ((bank.in_a, 2),))) == ok(1)
 
-    assert bank.b.apply(Settle(*bank.id(1), 1)) == ok(1), "the outcome must outlive the session"
-    assert bank.b.apply(Settle(*bank.id(2), 1)) == GONE
+    assert bank.b.apply(ResolveOutcome(*bank.id(1), 1)) == ok(1), (
+        "the outcome must outlive the session"
+    )
+    assert bank.b.apply(ResolveOutcome(*bank.id(2), 1)) == GONE
     assert bank.b.apply(bank.commit(2)) == Answer(Code.SESSION_EXPIRED)
     assert [id_ for _, id_, _ in bank.a.machine.prepared_parts()] == [bank.id(1), bank.id(2)]
 
@@ -221,12 +225,14 @@ def test_prepared_parts_and_outcomes_are_bounded(monkeypatch: pytest.MonkeyPatch
     bank = Bank()
     for seq in (1, 2):
         assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK
-    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN
+    assert bank.a.apply(bank.prepare(3, b"3")) == LOCK_CONFLICT
     assert bank.b.apply(bank.commit(1)).code is Code.OK
-    assert bank.b.apply(bank.commit(2)) == TAKEN == bank.b.apply(bank.commit(2))
+    assert bank.b.apply(bank.commit(2)) == LOCK_CONFLICT == bank.b.apply(bank.commit(2))
 
     bank.a.apply(Finish(S0, bank.id(1), True))
-    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN, "a retry must get the recorded rejection"
+    assert bank.a.apply(bank.prepare(3, b"3")) == LOCK_CONFLICT, (
+        "a retry must get the recorded rejection"
+    )
     assert bank.a.apply(bank.prepare(4, b"4")).code is Code.OK
     prefix = bank.a.machine.shards[S0].prefix
     slots = [key[len(prefix) :] for key, _ in bank.a.rows.range(prefix + b"p", prefix + b"q")]
@@ -249,15 +255,17 @@ def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
     """A retry with the same idempotency key has another session, and so another transaction ID."""
     bank = Bank()
     name = IdempotencyKey.named(b"order 4711")
-    part = Part(S2, (), (Addition(b"n", 1),))
+    part = Participant(S2, (), (Addition(b"n", 1),))
     first = Commit(S2, bank.in_b, 1, 1, (part,), once=name)
     assert bank.b.apply(first) == ok(1, 1, 0)
     again = first._replace(session=bank.b.open(S2))
 
     assert bank.b.apply(again) == ok(1, 1, 0)
     assert bank.b.get(b"n", S2) == row(b"1", 1)
-    other = Part(S2, (), (Addition(b"n", 2),))
-    assert bank.b.apply(again._replace(seq=2, parts=(other,))) == Answer(Code.NAME_REUSED)
+    other = Participant(S2, (), (Addition(b"n", 2),))
+    assert bank.b.apply(again._replace(seq=2, parts=(other,))) == Answer(
+        Code.IDEMPOTENCY_KEY_REUSED
+    )
 
 
 @pytest.mark.patches
@@ -314,13 +322,15 @@ def test_two_phase_commit_is_rejected_below_its_feature_level() -> None:
     session, id_ = group.open(), TransactionId(S2, SessionId(5), 1)
     write = BatchWrite(Op.PUT, b"a", b"x")
     for command in (
-        Commit(S0, session, 1, 1, (Part(S0, (), (write,)),), (S2,)),
+        Commit(S0, session, 1, 1, (Participant(S0, (), (write,)),), (S2,)),
         Prepare(S0, session, 1, 1, id_, 1, (), (write,)),
-        Settle(S0, session, 1, 1),
+        ResolveOutcome(S0, session, 1, 1),
         Finish(S0, id_, True),
-        Forget(S2, (id_,)),
+        ForgetOutcomes(S2, (id_,)),
     ):
-        assert group.apply(command) == Answer(Code.TOO_EARLY, (group.machine.level,)), command
+        assert group.apply(command) == Answer(Code.FEATURE_LEVEL_TOO_LOW, (group.machine.level,)), (
+            command
+        )
 
 
 def test_locks_can_be_queried_before_proposing() -> None:
@@ -337,8 +347,8 @@ def test_locks_can_be_queried_before_proposing() -> None:
     assert machine.is_fresh(rows, put(bank.in_a, 10, b"other", b""))
     for key, is_free in ((b"a", False), (b"na", False), (b"b", True)):
         write = BatchWrite(Op.PUT, key, b"")
-        part = Part(S0, (), (write,))
-        checked = Part(S0, (Check(CheckKind.VERSION, key, 0),), ())
+        part = Participant(S0, (), (write,))
+        checked = Participant(S0, (Check(CheckKind.VERSION, key, 0),), ())
         assert machine.passes_lock_check(put(bank.in_a, 10, key, b"")) == is_free
         assert machine.passes_lock_check(Batch(S0, bank.in_a, 10, 1, (write,))) == is_free
         for one in (part, checked):

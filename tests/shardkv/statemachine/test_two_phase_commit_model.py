@@ -26,12 +26,12 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Mutation,
-    Part,
+    Participant,
     Prepare,
-    Raise,
-    Settle,
+    RaiseFeatureLevel,
+    ResolveOutcome,
     TransactionId,
 )
 from shardkv.statemachine import two_phase_commit
@@ -58,7 +58,12 @@ from tests.support.stores import Group
 
 pytestmark = pytest.mark.slow
 
-NOT_FINAL = (*ELSEWHERE, Code.ELSEWHERE, Code.TOO_EARLY, Code.SEQUENCE_OVER_WINDOW)
+NOT_FINAL = (
+    *ELSEWHERE,
+    Code.SHARD_NOT_LOCAL,
+    Code.FEATURE_LEVEL_TOO_LOW,
+    Code.SEQUENCE_OVER_WINDOW,
+)
 
 
 class Held(NamedTuple):
@@ -83,7 +88,7 @@ class Locking(Model):
         checked = any(c.key == key for part in self.parts.values() for c in part.checks)
         return checked or self.is_written(key)
 
-    def excludes(self, part: Part) -> bool:
+    def excludes(self, part: Participant) -> bool:
         checked = any(self.is_written(check.key) for check in part.checks)
         return checked or any(self.locks(write.key) for write in part.writes)
 
@@ -141,7 +146,7 @@ class Bank(Shop):
 
     def ask(self) -> None:
         if self.rng.random() < 0.05:
-            self.bag.append(Proposal(self.rng.choice(GIDS), Raise(3)))
+            self.bag.append(Proposal(self.rng.choice(GIDS), RaiseFeatureLevel(3)))
         super().ask()
 
     def number(self, shard: ShardId) -> tuple[SessionId, int, int] | None:
@@ -179,7 +184,7 @@ class Bank(Shop):
         commit = Commit(home, *its, tuple(parts), others)
         self.trades.append(Trade(commit, tuple(prepares)))
 
-    def share(self, shard: ShardId, value: bytes) -> Part:
+    def share(self, shard: ShardId, value: bytes) -> Participant:
         """Generate one shard's part of a transaction. It is rarely rejected."""
         rng = self.rng
         if rng.random() < 0.2:
@@ -187,8 +192,8 @@ class Bank(Shop):
         checks = [self.check_of(shard)] if rng.random() < 0.4 else []
         writes = [self.write(value)._replace(if_version=None) for _ in range(rng.randint(0, 2))]
         if not (checks or writes):
-            return Part(shard, (), (Addition(COUNTER, rng.choice((1, -3))),))
-        return Part(shard, tuple(checks), tuple(writes))
+            return Participant(shard, (), (Addition(COUNTER, rng.choice((1, -3))),))
+        return Participant(shard, tuple(checks), tuple(writes))
 
     def drive(self) -> None:
         """Let a client take its next step based on the replies that it has received, or crash."""
@@ -220,7 +225,7 @@ class Bank(Shop):
         done = trade.told.code is Code.OK
         finishes = [Finish(prepare.shard, commit.id, done) for prepare in trade.prepares]
         if all(each in heard for each in finishes):
-            self.send(Forget(commit.shard, (commit.id,)))
+            self.send(ForgetOutcomes(commit.shard, (commit.id,)))
             self.trades.remove(trade)
             self.saw("a trade ended")
         else:
@@ -238,7 +243,7 @@ class Bank(Shop):
         """Let a leader resolve an unfinished transaction, however recent it is."""
         machine = self.replica(self.rng.choice(GIDS)).machine
         for shard, id_, floor in list(machine.prepared_parts()):
-            asked = Settle(*id_, floor)
+            asked = ResolveOutcome(*id_, floor)
             answer = self.heard.get(asked)
             if answer is None:
                 self.send(asked)
@@ -247,7 +252,7 @@ class Bank(Shop):
         for id_, others in list(machine.commit_records()):
             finishes = [Finish(shard, id_, True) for shard in others]
             if all(each in self.heard for each in finishes):
-                self.send(Forget(id_.home, (id_,)))
+                self.send(ForgetOutcomes(id_.home, (id_,)))
             else:
                 self.send(*finishes)
 
@@ -269,15 +274,17 @@ class Bank(Shop):
         level = self.groups[gid].committed.machine.level
         needed = max([c.level for c in commands if isinstance(c, Chunk)], default=0)
         if needed > level and (self.calm or self.rng.random() < 0.8):
-            super().commit(gid, (Raise(needed),))  # as a leader does before it stages the chunks
+            super().commit(
+                gid, (RaiseFeatureLevel(needed),)
+            )  # as a leader does before it stages the chunks
         super().commit(gid, commands)
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
-        over = isinstance(command, Prepare | Finish | Settle | Forget)
+        over = isinstance(command, Prepare | Finish | ResolveOutcome | ForgetOutcomes)
         if not over and not (isinstance(command, Commit)):
             super().check(replica, command, overlay)
             return
-        assert isinstance(command, Prepare | Finish | Settle | Forget | Commit)
+        assert isinstance(command, Prepare | Finish | ResolveOutcome | ForgetOutcomes | Commit)
         machine = replica.machine
         level = machine.level
         served = {shard: self.phase(replica.gid, shard) in SERVING_PHASES for shard in SHARDS}
@@ -287,7 +294,7 @@ class Bank(Shop):
 
         needed = 3 if over or command.participants else 2  # type: ignore[union-attr]
         if level < needed:
-            assert answer == Answer(Code.TOO_EARLY, (level,))
+            assert answer == Answer(Code.FEATURE_LEVEL_TOO_LOW, (level,))
         elif not served[command.shard]:
             assert answer.code in ELSEWHERE, ("S9", command, answer)
         else:
@@ -316,12 +323,12 @@ class Bank(Shop):
                     self.finished = part.after if command.committed else {}
                     self.saw(f"a part was finished {command.committed}")
                 return DONE
-            case Forget():
+            case ForgetOutcomes():
                 for id_ in command.ids:
                     for shard in model.outcomes.pop(id_, ()):
                         assert id_ not in self.models[shard].parts, ("X5", command)
                 return DONE
-            case Settle():
+            case ResolveOutcome():
                 return self.settled(model, command)
         if isinstance(command, Prepare):
             return model.once(command, lambda: self.prepared(model, command), NOT_FINAL)
@@ -334,27 +341,27 @@ class Bank(Shop):
     def agree(self, id_: TransactionId, done: bool) -> None:
         assert self.said.setdefault(id_, done) == done, ("X3", id_, done)
 
-    def settled(self, model: Locking, command: Settle) -> Answer:
+    def settled(self, model: Locking, command: ResolveOutcome) -> Answer:
         if command.id in model.outcomes:
             return Answer(Code.OK, (1,))
         session = model.sessions.get(command.session) or Session()
         floor = max(session.floor, command.floor)
         answer = session.answers.get(command.seq)
         if command.session not in model.sessions or command.seq < floor:
-            return Answer(Code.GONE)
+            return Answer(Code.TRANSACTION_NOT_FOUND)
         if answer is None:
             if command.seq >= floor + SESSION_WINDOW:
                 return Answer(Code.SEQUENCE_OVER_WINDOW, (SESSION_WINDOW,))
-            answer = session.answers[command.seq] = Answer(Code.SETTLED)
+            answer = session.answers[command.seq] = Answer(Code.ABORTED)
             session.raise_floor(floor)
         self.agree(command.id, answer.code is Code.OK)
         return Answer(Code.OK, (int(answer.code is Code.OK),))
 
     def prepared(self, model: Locking, command: Prepare) -> Answer:
         if command.id in model.parts or model.excludes(
-            Part(command.shard, command.checks, command.writes)
+            Participant(command.shard, command.checks, command.writes)
         ):
-            return Answer(Code.TAKEN)
+            return Answer(Code.LOCK_CONFLICT)
         before = dict(model.data)
         answer = model.share(command.checks, command.writes)
         if answer.code is Code.OK:
@@ -366,9 +373,9 @@ class Bank(Shop):
     def committed(self, command: Commit, served: dict[ShardId, bool]) -> Answer:
         for part in command.parts:
             if not served[part.shard]:
-                return Answer(Code.ELSEWHERE, (part.shard,))
+                return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
         if any(self.models[part.shard].excludes(part) for part in command.parts):
-            return Answer(Code.TAKEN) if command.participants else LOCKED
+            return Answer(Code.LOCK_CONFLICT) if command.participants else LOCKED
         answer = self.whole(command)
         if answer.code is Code.OK:
             for shard in command.participants:
@@ -394,7 +401,7 @@ class Bank(Shop):
         self.history.then(*owners)  # an unowned home shard could not be queried
         super().settle()
         for gid in GIDS:
-            self.commit(gid, (Raise(3),))
+            self.commit(gid, (RaiseFeatureLevel(3),))
         for _ in range(60):
             for _ in range(20):
                 self.settle_one()
@@ -427,8 +434,9 @@ def run(seed: int, events: int = 2500) -> Bank:
 
 
 SEEN = (
-    "Prepare OK", "Prepare TAKEN", "Prepare CHECK_FAILED", "Commit OK", "Commit TAKEN",
-    "Commit SETTLED", "Settle OK (0,)", "Settle OK (1,)", "Settle GONE", "Forget OK",
+    "Prepare OK", "Prepare LOCK_CONFLICT", "Prepare CHECK_FAILED", "Commit OK",
+    "Commit LOCK_CONFLICT", "Commit ABORTED", "ResolveOutcome OK (0,)", "ResolveOutcome OK (1,)",
+    "ResolveOutcome TRANSACTION_NOT_FOUND", "ForgetOutcomes OK",
     "a part was finished True", "a part was finished False", "a read met a lock",
     "a trade ended", "a client died",
 )  # fmt: skip
@@ -445,10 +453,10 @@ def test_cross_group_transactions_are_atomic_and_exactly_once(seeds: Sequence[in
 
 
 def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
-    """`Settle` records nothing, so a late `Commit` succeeds after its participants have aborted."""
+    """`ResolveOutcome` records nothing, so a late `Commit` succeeds after an abort."""
     settle = two_phase_commit.settle
 
-    def broken(self: StoreMachine, home: HeldShard, command: Settle, rows: Any) -> Answer:
+    def broken(self: StoreMachine, home: HeldShard, command: ResolveOutcome, rows: Any) -> Answer:
         record = home.sessions.record
         home.sessions.record = lambda *_: None  # type: ignore[method-assign]
         try:

@@ -50,11 +50,11 @@ class Days(Scrubber):
         return Comparison(group=Group(gid, UUID, "n1", NODES), index=7, digests=held)
 
 
-def play(story: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None = None) -> None:
+def play(scenario: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None = None) -> None:
     async def main() -> None:
         inspector = days or Days()
         inspector.start()
-        await story(inspector)
+        await scenario(inspector)
         await inspector.close()
         looks = sum(map(len, inspector.looked.values()))
         await asyncio.sleep(2 * ROUND_SECONDS)
@@ -66,7 +66,7 @@ def play(story: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None =
 
 
 def test_each_shard_is_compared_once_a_day_and_never_all_at_once() -> None:
-    async def story(inspector: Days) -> None:
+    async def scenario(inspector: Days) -> None:
         await asyncio.sleep(10 * ROUND_SECONDS)
 
         assert {*inspector.looked} == {(0, ()), *[(1, (shard,)) for shard in HELD]}
@@ -79,14 +79,14 @@ def test_each_shard_is_compared_once_a_day_and_never_all_at_once() -> None:
         assert inspector.compared == sum(map(len, inspector.looked.values()))
         assert not inspector.warnings and not inspector.found
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize(
     ("shard", "named"), [(5, "group 1, shard 5:"), (-1, "the controller (group 0):")]
 )
 def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
-    async def story(inspector: Days) -> None:
+    async def scenario(inspector: Days) -> None:
         key = (1, (5,)) if shard == 5 else (0, ())
         inspector.wrong[shard] = {"n1": b"a", "n2": b"b", "n3": b"c"}
         await asyncio.sleep(1.2 * ROUND_SECONDS)
@@ -104,13 +104,13 @@ def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
         assert not inspector.warnings
         assert inspector.found == 1
 
-    play(story)
+    play(scenario)
 
 
 def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
     """The shard's new leader will detect the divergence again."""
 
-    async def story(inspector: Days) -> None:
+    async def scenario(inspector: Days) -> None:
         for shard in (3, 5):
             inspector.wrong[shard] = {"n1": b"a", "n2": b"a", "n3": b"b"}
         inspector.wrong[-1] = {"n1": b"a", "n2": b"b", "n3": b"c"}
@@ -133,7 +133,7 @@ def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
         await asyncio.sleep(1.2 * ROUND_SECONDS)
         assert len(inspector.warnings) == 2
 
-    play(story, Days(heal=False))
+    play(scenario, Days(heal=False))
 
 
 def test_divergent_replica_is_notified_with_retries(
@@ -148,7 +148,7 @@ def test_divergent_replica_is_notified_with_retries(
 
     monkeypatch.setattr(Verifier, "condemn", condemn)
 
-    async def story(inspector: Days) -> None:
+    async def scenario(inspector: Days) -> None:
         inspector.wrong[9] = {"n1": b"a", "n2": b"b", "n3": b"a"}
         while len(told) < 2:  # noqa: ASYNC110
             await asyncio.sleep(RECHECK_SECONDS / 2)
@@ -156,4 +156,4 @@ def test_divergent_replica_is_notified_with_retries(
         first, *_, last = inspector.looked[1, (9,)]
         assert last - first < 2 * RECHECK_SECONDS
 
-    play(story)
+    play(scenario)

@@ -26,12 +26,12 @@ from shardkv.protocol.verify import (
     PROGRESS,
     READING,
     WAITING,
-    Begin,
-    Begun,
-    Condemn,
-    Condemned,
-    Marked,
+    BeginDigest,
+    DigestStarted,
+    DiscardReplica,
+    MarkerPosition,
     ProgressQuery,
+    ReplicaDiscarded,
     ShardDigest,
     VerifyProgress,
 )
@@ -40,9 +40,9 @@ from shardkv.statemachine.digests import Digest
 from shardkv.verify import comparison
 from shardkv.verify.comparison import (
     Comparison,
+    DigestComparison,
     DivergentReplica,
     Group,
-    Verdict,
     Verifier,
     compare_digests,
 )
@@ -82,7 +82,7 @@ def test_replica_is_divergent_only_against_a_voter_majority(count: int) -> None:
                 voters, {node: {7: d} if d else {} for node, d in said.items()}
             )
 
-            assert verdict == Verdict(
+            assert verdict == DigestComparison(
                 tuple(DivergentReplica(node, (7,)) for node in said if node in odd),
                 (7,) if differ and right is None else (),
                 {7: right} if differ and right is not None else {},
@@ -276,10 +276,12 @@ class Replicas:
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         node = self.nodes[to]
-        answer: Any = Marked(5, 2)
+        answer: Any = MarkerPosition(5, 2)
         if method == BEGIN:
-            assert admin.decode(Begin, body) == Begin(1, UUID, (), comparison.RATE_BYTES)
-            answer = Begun(node.begins, 1) if type(node.begins) is int else node.begins
+            assert admin.decode(BeginDigest, body) == BeginDigest(
+                1, UUID, (), comparison.RATE_BYTES
+            )
+            answer = DigestStarted(node.begins, 1) if type(node.begins) is int else node.begins
         elif method == PROGRESS:
             assert admin.decode(ProgressQuery, body) == ProgressQuery(1)
             answer = node.tells[min(self.asked[to], len(node.tells) - 1)]
@@ -351,7 +353,7 @@ def test_data_is_dropped_only_after_a_later_entry_commits() -> None:
     second after it."""
     before = (None, status("n1", term=2, commit=4), status("n1", term=2, commit=4, uuid=b"x" * 16))
     after = (None, *[status("n1", term=t, commit=c) for t in (1, 2, 3) for c in (4, 5, 6)])
-    marks = (Marked(5, 2), Refused("ABORTED", "it does not lead"), None)
+    marks = (MarkerPosition(5, 2), Refused("ABORTED", "it does not lead"), None)
 
     async def cases() -> None:
         for first, mark, then in product(before, marks, after):
@@ -380,11 +382,11 @@ def test_data_is_dropped_only_after_a_later_entry_commits() -> None:
 def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
     """The witnesses are queried before the replica's data is deleted. A node that is unresponsive
     now is not a witness."""
-    asked: list[tuple[Address, str, Condemn]] = []
+    asked: list[tuple[Address, str, DiscardReplica]] = []
 
     async def call(to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        asked.append((to, method, admin.decode(Condemn, body)))
-        return admin.encode(Condemned())
+        asked.append((to, method, admin.decode(DiscardReplica, body)))
+        return admin.encode(ReplicaDiscarded())
 
     held = {"n1": {7: b"a", 8: b"c"}, "n2": {7: b"a"}, "n3": {7: b"b", 8: b"c"}, "n4": {7: b"a"}}
     found = Comparison(
@@ -395,7 +397,7 @@ def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
 
     run(Verifier(transport, {node: f"{node}:1" for node in NODES}).condemn(found, odd))
 
-    question = Condemn(3, 7, b"a", ("n1", "n2", "n4"), ("n1:1", "n2:1", "n4:1"))
+    question = DiscardReplica(3, 7, b"a", ("n1", "n2", "n4"), ("n1:1", "n2:1", "n4:1"))
     assert asked == [("n3:1", CONDEMN, question)]
 
 

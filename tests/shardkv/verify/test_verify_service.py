@@ -16,9 +16,9 @@ from shardkv.protocol.verify import (
     DONE,
     READING,
     WAITING,
-    Begin,
-    Condemn,
-    Mark,
+    AppendMarker,
+    BeginDigest,
+    DiscardReplica,
     ProgressQuery,
     ShardDigest,
 )
@@ -75,10 +75,10 @@ class Replica:
         self.stop_reason = reason
 
 
-Story = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
+Scenario = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
 
 
-def play(story: Story, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
+def play(scenario: Scenario, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
     """Run a scenario, and return the groups whose data was deleted."""
     retired: list[GroupId] = []
 
@@ -92,14 +92,14 @@ def play(story: Story, goes_on: Callable[..., Any] | None = None) -> list[GroupI
 
         verify = VerifyService(host, retire, Random(1))
         verify.serve(SimpleNamespace(serve=lambda *_: None))  # type: ignore[arg-type]
-        await story(verify, replica)
+        await scenario(verify, replica)
         await verify.close()
 
     run(main(), seed=1)
     return retired
 
 
-BEGIN = Begin(0, UUID, (), 1_000_000)
+BEGIN = BeginDigest(0, UUID, (), 1_000_000)
 
 
 def test_digest_is_reported_after_rate_limited_read_completes(
@@ -109,7 +109,7 @@ def test_digest_is_reported_after_rate_limited_read_completes(
     rows = {b"%d" % number: b"x" * 99 for number in range(10)}
     (whole,) = [one for one in digests.digests(MemoryRows(rows), CONTROLLER) if type(one) is Digest]
 
-    async def story(verify: VerifyService, replica: Replica) -> None:
+    async def scenario(verify: VerifyService, replica: Replica) -> None:
         loop = asyncio.get_running_loop()
         ticket = (await verify.begin(BEGIN._replace(bytes_per_second=100))).ticket
         assert (await verify.progress(ProgressQuery(ticket)))[:4] == (WAITING, 0, 0, 0)
@@ -125,14 +125,14 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 
-    play(story)
+    play(scenario)
 
 
 def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     """An abandoned comparison releases its resources, whether it is waiting, reading or done."""
     monkeypatch.setattr(digests, "SLICE_ROWS", 1)
 
-    async def story(verify: VerifyService, replica: Replica) -> None:
+    async def scenario(verify: VerifyService, replica: Replica) -> None:
         slow = BEGIN._replace(bytes_per_second=1)
         tickets = [(await verify.begin(slow)).ticket for _ in range(JOBS_MAX - 2)]
         states = replica.apply_mark({b"a": b"", b"b": b"x" * 10_000})
@@ -155,7 +155,7 @@ def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.Monke
         await verify.close()
         assert states[0].closed and not replica.waiting
 
-    play(story)
+    play(scenario)
 
 
 def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,9 +169,9 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(service, "can_still_commit", goes_on)
 
-    async def story(verify: VerifyService, replica: Replica) -> None:
+    async def scenario(verify: VerifyService, replica: Replica) -> None:
         ticket = (await verify.begin(BEGIN)).ticket
-        question = Condemn(ticket, 0, b"right", ("n1", "n2"), ("n1:1", "n2:1"))
+        question = DiscardReplica(ticket, 0, b"right", ("n1", "n2"), ("n1:1", "n2:1"))
         with pytest.raises(Refused):
             await verify.condemn(question)  # its digest is not known yet
         replica.apply_mark({b"a": b"1"})
@@ -195,16 +195,16 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
         await asyncio.sleep(10 * service.DROP_SECONDS)
         assert [one[:3] for one in asked] == [({"n1": "n1:1", "n2": "n2:1"}, 0, UUID)] * 3
 
-    assert play(story) == [CONTROLLER]
+    assert play(scenario) == [CONTROLLER]
 
 
 def test_missing_or_stopped_replica_refuses_verification() -> None:
-    async def story(verify: VerifyService, replica: Replica) -> None:
+    async def scenario(verify: VerifyService, replica: Replica) -> None:
         with pytest.raises(Refused) as nobody:
-            await verify.mark(Mark(0, UUID))
+            await verify.mark(AppendMarker(0, UUID))
         assert nobody.value.code == "ABORTED"
         replica.placed = SimpleNamespace(index=7, term=3)
-        assert await verify.mark(Mark(0, UUID)) == (7, 3)
+        assert await verify.mark(AppendMarker(0, UUID)) == (7, 3)
         ticket = (await verify.begin(BEGIN)).ticket
         for question in (BEGIN._replace(gid=1), BEGIN._replace(uuid=b"x" * 16)):
             with pytest.raises(Refused) as unknown:
@@ -213,11 +213,11 @@ def test_missing_or_stopped_replica_refuses_verification() -> None:
         replica.stop("its disk is full")
         for call in (
             verify.begin(BEGIN),
-            verify.mark(Mark(0, UUID)),
+            verify.mark(AppendMarker(0, UUID)),
             verify.progress(ProgressQuery(ticket)),
         ):
             with pytest.raises(Refused, match="its disk is full") as stopped:
                 await call
             assert stopped.value.code == "FAILED_PRECONDITION"
 
-    play(story)
+    play(scenario)

@@ -17,13 +17,13 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import SKIP_SECONDS, ReadPending, ReplicaLink
 from shardkv.consistency import reading
 from shardkv.errors import ShardKVError, TooStale
-from shardkv.protocol.causal_tokens import Mark
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.kv import Result, Status
 from shardkv.protocol.reads import (
     ReadFailureReason,
     ReadFrame,
+    ReadRejection,
     ReadReply,
-    Refusal,
     ServedRow,
     decode_read,
     encode_read_reply,
@@ -89,11 +89,11 @@ class Group:
         return future
 
 
-def told(says: Callable[[str], Answered], story: Callable[[Group], Awaitable[None]]) -> None:
+def told(says: Callable[[str], Answered], scenario: Callable[[Group], Awaitable[None]]) -> None:
     async def main() -> None:
         group = Group(says)
         try:
-            await story(group)
+            await scenario(group)
         finally:
             await asyncio.gather(*group.link.close(), return_exceptions=True)
 
@@ -103,7 +103,7 @@ def told(says: Callable[[str], Answered], story: Callable[[Group], Awaitable[Non
 def test_frame_batches_only_reads_with_same_consistency() -> None:
     """A frame's options, such as the maximum age, apply to every read in it."""
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         kinds = [("spread", None), ("stale", 5.0), ("spread", None), ("stale", 1.0)]
         rows = await asyncio.gather(*[group.ask(*kind) for kind in kinds])
 
@@ -111,13 +111,13 @@ def test_frame_batches_only_reads_with_same_consistency() -> None:
         asked = [(f.stale, f.age_ms_max, len(f.reads)) for _, f in group.frames]
         assert sorted(asked) == [(False, 0, 2), (True, 1000, 1), (True, 5000, 1)]
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)
 
 
 def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
     ages = dict(zip(MEMBERS, (9_000, 4_000, 6_000), strict=True))
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         with pytest.raises(TooStale) as caught:
             await asyncio.wait_for(group.ask("stale", 1.0), 5.0)
 
@@ -125,7 +125,7 @@ def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
         assert sorted(to for to, _ in group.frames) == sorted(MEMBERS * 2)
         assert group.rounds_in_vain > 0, "the membership may have changed and needs a refresh"
 
-    told(lambda to: Refusal(ReadFailureReason.TOO_OLD, ages[Address(to)]), story)
+    told(lambda to: ReadRejection(ReadFailureReason.TOO_OLD, ages[Address(to)]), scenario)
 
 
 @pytest.mark.parametrize("knows", ["a", "b", "c", "nobody"])
@@ -133,13 +133,13 @@ def test_stale_read_tries_other_members_if_one_lags(knows: str) -> None:
     """A stale read requires no minimum replica position, so a lagging member's answer counts only
     if every member gives it."""
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         answer = await asyncio.wait_for(group.ask("stale", 5.0), 5.0)
 
         assert answer == (BEHIND if knows == "nobody" else SERVED.row)
         assert len(group.frames) <= len(MEMBERS) + 1
 
-    told(lambda to: SERVED if to == knows else BEHIND, story)
+    told(lambda to: SERVED if to == knows else BEHIND, scenario)
 
 
 @pytest.mark.parametrize(
@@ -150,24 +150,24 @@ def test_stale_read_tries_other_members_if_one_lags(knows: str) -> None:
     ],
 )
 def test_answer_from_up_to_date_member_is_final(consistency: str, answer: Answer) -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         assert await group.ask(consistency) == answer
         assert len(group.frames) == 1
 
-    told(lambda to: answer, story)
+    told(lambda to: answer, scenario)
 
 
 def test_read_advances_the_session_mark() -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         session = ReadSession(bytes(16))
         await group.ask("spread", marks=session)
-        assert session.mark(ShardId(3)) == Mark(4, 100)
+        assert session.mark(ShardId(3)) == ShardPosition(4, 100)
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)
 
 
 def test_slow_member_gets_no_second_concurrent_frame() -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         group.slow = dict.fromkeys(MEMBERS, 1.0)
         first = group.ask("spread")
         await asyncio.sleep(0.1)
@@ -178,11 +178,11 @@ def test_slow_member_gets_no_second_concurrent_frame() -> None:
         assert busy not in [to for to, _ in group.frames[1:]]
         await first
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)
 
 
 def test_unresponsive_member_is_skipped_temporarily() -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         group.dead = ["a"]
         for _ in range(30):
             await group.ask("spread")
@@ -194,11 +194,11 @@ def test_unresponsive_member_is_skipped_temporarily() -> None:
             await group.ask("spread")
         assert {to for to, _ in group.frames[-3:]} == set(MEMBERS)
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)
 
 
 def test_skipped_member_is_used_only_as_last_resort() -> None:
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         group.dead = ["a"]
         for _ in range(3):
             await group.ask("spread")
@@ -214,13 +214,13 @@ def test_skipped_member_is_used_only_as_last_resort() -> None:
         await asyncio.wait_for(group.ask("spread"), 1.0)
         assert group.frames[-1][0] == "a", "it is tried once the others are dead too"
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)
 
 
 def test_member_is_no_longer_skipped_after_it_responds() -> None:
     """If several members were skipped, the first one to respond again is preferred."""
 
-    async def story(group: Group) -> None:
+    async def scenario(group: Group) -> None:
         group.dead = list(MEMBERS)
         waiting = group.ask("spread")
         await asyncio.sleep(0.5)
@@ -231,4 +231,4 @@ def test_member_is_no_longer_skipped_after_it_responds() -> None:
             await group.ask("spread")
         assert {to for to, _ in group.frames[-4:]} == {answered}
 
-    told(lambda to: SERVED, story)
+    told(lambda to: SERVED, scenario)

@@ -19,7 +19,7 @@ from shardkv.client.recipes.files import IN_FLIGHT_MIN, FileWriter, UploadWindow
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.file_errors import (
     FileDamaged,
-    FileIsThere,
+    FileExists,
     FileNotWritten,
     FileReplaced,
     IsAFile,
@@ -88,7 +88,7 @@ def test_value_and_file_operations_do_not_mix_on_one_key(kv: shardkv.Store) -> N
             refused("nothing")
     with pytest.raises(shardkv.ValueTooLong, match="cannot append to a file"):
         kv.append("f", "x")
-    with pytest.raises(FileIsThere), kv.files.open("v", "xb") as f:
+    with pytest.raises(FileExists), kv.files.open("v", "xb") as f:
         f.write(b"x")
     with pytest.raises(shardkv.VersionMismatch), kv.files.open("f", "wb", if_version=10**9) as f:
         f.write(OTHER)
@@ -202,10 +202,10 @@ def clean(monkeypatch: pytest.MonkeyPatch) -> Clean:
     return Clean(monkeypatch)
 
 
-def played(tmp_path: Path, story: Callable[[Clerk], Awaitable[None]]) -> None:
+def run_with_client(tmp_path: Path, scenario: Callable[[Clerk], Awaitable[None]]) -> None:
     async def play() -> None:
         async with open_store(tmp_path / "store") as kv:
-            await story(kv)
+            await scenario(kv)
 
     asyncio.run(play())
 
@@ -243,7 +243,7 @@ def test_writer_crash_at_any_step_leaks_no_chunks(
     async def die(*_: object, **__: object) -> None:
         raise Died
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         await put(kv, "f", OTHER)
         with monkeypatch.context() as patch:
             patch.setattr(FileWriter, step, die)
@@ -254,12 +254,12 @@ def test_writer_crash_at_any_step_leaks_no_chunks(
         await kv.files.delete("f")
         await clean.until_gone(kv)
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
 def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         strange = {record_key("0") + b"\xff": b"", record_key("0"): b"\x93\x01\x02\x03"}
         for key, value in strange.items():
             await kv.put(key, value)
@@ -273,7 +273,7 @@ def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
             await asyncio.sleep(0.2)
         raise AssertionError(left)
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
@@ -285,7 +285,7 @@ def test_replaced_file_stays_readable_until_collected(
 ) -> None:
     monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 0.1)
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         await put(kv, "f", LONG)
         old = await kv.files.open("f")
         assert await old.read(10) == LONG[:10]
@@ -314,7 +314,7 @@ def test_replaced_file_stays_readable_until_collected(
         with pytest.raises(FileReplaced):
             await late.read()
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
@@ -323,7 +323,7 @@ def test_stalled_writer_is_fenced_and_its_chunks_collected(
 ) -> None:
     one_a_group = FileWriter._one_chunk_per_group
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         async def stand_still(writer: FileWriter) -> list[bytes]:
             keys = await one_a_group(writer)
             await clean.rounds(2)
@@ -336,7 +336,7 @@ def test_stalled_writer_is_fenced_and_its_chunks_collected(
         assert (await kv.get_row("f")).version == 0
         await clean.until_gone(kv)
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
@@ -351,7 +351,7 @@ def test_writer_resolves_commit_after_lost_reply(
             await txn(kv, *arguments, **named)
         raise OutcomeUnknown("no answer")
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         monkeypatch.setattr(Clerk, "txn", lost)
         if done:
             await put(kv, "f", LONG)
@@ -361,7 +361,7 @@ def test_writer_resolves_commit_after_lost_reply(
                 await put(kv, "f", LONG)
             assert (await kv.get_row("f")).version == 0
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
@@ -371,7 +371,7 @@ def test_unresolvable_file_commit_raises_outcome_unknown(
     """The commit's reply is lost, and then the group becomes unavailable."""
     txn = Clerk.txn
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         async def away(*_: Any, **__: Any) -> None:
             raise Unavailable("no majority")
 
@@ -386,7 +386,7 @@ def test_unresolvable_file_commit_raises_outcome_unknown(
                 await put(kv, "f", LONG)
         assert await get(kv, "f") == LONG
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 @pytest.mark.patches
@@ -412,7 +412,7 @@ def test_in_flight_renewal_does_not_expire_committed_chunks(
         renews.set()
         return await asyncio.shield(held_up[-1])
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         writers.append(kv._internals)
         monkeypatch.setattr(ClientInternals, "set_ttls", late)
         async with kv.files.open("f", "wb") as f:
@@ -423,11 +423,11 @@ def test_in_flight_renewal_does_not_expire_committed_chunks(
             keys = [chunk_key(f._head.id, number) for number in range(3)]
         assert [await kv.remaining(key) for key in keys] == [None] * 3
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 def test_a_write_that_was_cancelled_fails_the_file(tmp_path: Path) -> None:
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         f = await kv.files.open("f", "wb")
         writing = asyncio.ensure_future(f.write(LONG * 3))
         await asyncio.sleep(0)
@@ -439,7 +439,7 @@ def test_a_write_that_was_cancelled_fails_the_file(tmp_path: Path) -> None:
             await f.close()
         assert (await kv.get_row("f")).version == 0
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 def test_write_interrupted_before_starting_fails_the_file(
@@ -460,22 +460,22 @@ def test_write_interrupted_before_starting_fails_the_file(
 
 @pytest.mark.slow
 def test_concurrent_writers_leave_one_complete_file(tmp_path: Path) -> None:
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         for _ in range(5):
             await asyncio.gather(put(kv, "f", LONG), put(kv, "f", OTHER))
             assert await get(kv, "f") in (LONG, OTHER)
         done = await asyncio.gather(*[new(kv) for _ in range(5)], return_exceptions=True)
-        assert sorted(type(each).__name__ for each in done) == ["FileIsThere"] * 4 + ["NoneType"]
+        assert sorted(type(each).__name__ for each in done) == ["FileExists"] * 4 + ["NoneType"]
 
     async def new(kv: Clerk) -> None:
         async with kv.files.open("new", "xb") as f:
             await f.write(OTHER)
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 def test_corrupt_or_missing_chunk_raises_file_damaged(tmp_path: Path) -> None:
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         await put(kv, "f", LONG)
         async with kv.files.open("f") as f:
             file = f._head.id
@@ -492,11 +492,11 @@ def test_corrupt_or_missing_chunk_raises_file_damaged(tmp_path: Path) -> None:
                 await get(kv, "f")
         assert await kv.get(record_key(file)) is not None
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         async def refuse(*_: Any, **__: Any) -> None:
             raise Unavailable("no majority")
 
@@ -511,7 +511,7 @@ def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
             await f.write(b"more")
         assert (await kv.get_row("f")).version == 0
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)
 
 
 def test_upload_window_grows_only_if_throughput_improves() -> None:
@@ -533,7 +533,7 @@ def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.Mon
     async def away(*_: object) -> None:
         raise Unavailable("no leader")
 
-    async def story(kv: Clerk) -> None:
+    async def scenario(kv: Clerk) -> None:
         await put(kv, "f", OTHER)
         async with kv.files.open("f") as f:
             with monkeypatch.context() as patch, pytest.raises(Unavailable):
@@ -542,4 +542,4 @@ def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.Mon
 
             assert await f.read(5) == OTHER[:5]
 
-    played(tmp_path, story)
+    run_with_client(tmp_path, scenario)

@@ -19,16 +19,16 @@ from shardkv.client.recipes import files as client
 from shardkv.client.recipes.files import FileReader, Files
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, VersionMismatch
-from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
+from shardkv.file_errors import FileExists, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
-from shardkv.protocol.kv import RowWithTtl
 from shardkv.protocol.kv import TtlResult as LifeLeft
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.kv import TtlRow
+from shardkv.protocol.lists import ListEntry
 from shardkv.server.key_expiry import TtlElapsed
 from shardkv.statemachine.rows import DATA_KEY_BYTES, encode_row
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.transactions import Version as Check
 from shardkv.types import ABSENT, Row, Version
 from tests.support.seeds import some
@@ -128,14 +128,14 @@ class Keys:
 
     async def txn(
         self, checks: Sequence[Check], writes: Sequence[Any], *, timeout: float | None
-    ) -> Done:
+    ) -> TxnResult:
         lost = await self.on_its_way(writes=True)
         for number, (key, version) in enumerate(checks):
             now = self.now(key).version  # type: ignore[arg-type]
             if not now if version is None else now != version:
                 raise CheckFailed(number, now)
         self.expect_one_a_group([key for key, _ in checks], writes)
-        done = Done(tuple(self.write(put.key, put.value) for put in writes), (None,))
+        done = TxnResult(tuple(self.write(put.key, put.value) for put in writes), (None,))
         await self.answer(lost)
         return done
 
@@ -154,8 +154,8 @@ class Keys:
         await self.answer(False)
         return row
 
-    async def start_get(self, key: bytes) -> RowWithTtl:
-        return RowWithTtl(*await self.read_row(key, None), None)
+    async def start_get(self, key: bytes) -> TtlRow:
+        return TtlRow(*await self.read_row(key, None), None)
 
     async def read_stale_row(self, key: bytes, timeout: float | None) -> Row:
         """Read from a replica that may not have the row yet."""
@@ -180,11 +180,11 @@ class Keys:
     async def shards_of(self, keys: Iterable[bytes], *, timeout: float | None) -> Sequence[int]:
         return [key[-1] % 4 for key in keys]
 
-    async def list(self, prefix: bytes, **_: object) -> AsyncIterator[Listed]:
+    async def list(self, prefix: bytes, **_: object) -> AsyncIterator[ListEntry]:
         for key in sorted(self.lives):
             row = self.now(key)
             if row.version and key.startswith(prefix) and not key.startswith(HIDDEN):
-                yield Listed(key, row.version, row.value)
+                yield ListEntry(key, row.version, row.value)
 
     async def get_ttl(self, key: bytes) -> LifeLeft:
         await self.on_its_way()
@@ -269,7 +269,7 @@ class World:
             if end < 0.3:
                 await asyncio.sleep(HOUR)
             version = await writer.close()
-        except FileIsThere:
+        except FileExists:
             assert mode == "xb" and (known != {None} or self.keys.failure_rate), (
                 "the file did not exist"
             )
@@ -438,7 +438,7 @@ def test_file_commit_racing_any_gc_step_is_safe(call: int, monkeypatch: pytest.M
         keys, made, appears = world.keys, 0, asyncio.Event()
         commit, clerk = keys.txn, world.clerk()
 
-        async def late(*arguments: Any, **more: Any) -> Done:
+        async def late(*arguments: Any, **more: Any) -> TxnResult:
             await appears.wait()
             return await commit(*arguments, **more)
 

@@ -12,7 +12,7 @@ from shardkv.client.recipes.lock_queue import (
     sort_claims,
 )
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.lists import Listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
 from shardkv.types import Version
 
@@ -51,7 +51,9 @@ def test_lost_claim_is_not_revived_by_renewal() -> None:
 
 
 def test_lock_queue_is_ordered_by_version_not_key() -> None:
-    claims = [Listed(key, Version(version)) for key, version in ((b"a", 9), (b"b", 7), (b"c", 8))]
+    claims = [
+        ListEntry(key, Version(version)) for key, version in ((b"a", 9), (b"b", 7), (b"c", 8))
+    ]
 
     for some in permutations(claims):
         assert [claim.key for claim in sort_claims(some)] == [b"b", b"c", b"a"]

@@ -46,10 +46,10 @@ from shardkv.protocol.commands import (
     Check,
     CheckKind,
     Op,
-    Part,
+    Participant,
     TransactionId,
 )
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Row, SessionId, Version
 from simulator.serializability import Step as Done_
 from simulator.serializability import find_anomaly
@@ -65,7 +65,7 @@ def shard_of(key: bytes) -> ShardId:
     return ShardId(int(key[1:]) % SHARDS)
 
 
-def keys_of(part: Part) -> tuple[set[bytes], set[bytes]]:
+def keys_of(part: Participant) -> tuple[set[bytes], set[bytes]]:
     """Return the keys that a part checks and the keys that it writes."""
     return {each.key for each in part.checks}, {each.key for each in part.writes}
 
@@ -83,15 +83,15 @@ class Shard:
         self.versions = dict.fromkeys(self.balances, 1)
         self.lists: dict[bytes, list[str]] = {key: [] for key in self.balances}
         self.answers: dict[object, Answer] = {}
-        self.parts: dict[TransactionId, tuple[float, Part]] = {}
+        self.parts: dict[TransactionId, tuple[float, Participant]] = {}
         self.outcomes: dict[TransactionId, tuple[float, tuple[ShardId, ...]]] = {}
 
-    def judge(self, part: Part, own: TransactionId) -> Answer:
+    def judge(self, part: Participant, own: TransactionId) -> Answer:
         checks, writes = keys_of(part)
         for other, (_, held) in self.parts.items():
             checked, written = keys_of(held)  # checks of the same key do not conflict
             if other != own and (writes & (checked | written) or checks & written):
-                return Answer(Code.TAKEN)
+                return Answer(Code.LOCK_CONFLICT)
         for at, check in enumerate(part.checks):
             if check.kind is CheckKind.VERSION:
                 if check.operand not in (None, self.versions[check.key]):
@@ -106,7 +106,7 @@ class Shard:
         """Return whether the key is write-locked, which blocks reads."""
         return any(key in [each.key for each in part.writes] for _, part in self.parts.values())
 
-    def write(self, part: Part) -> tuple[int, ...]:
+    def write(self, part: Participant) -> tuple[int, ...]:
         facts: list[int] = []
         for write in part.writes:
             self.versions[write.key] += 1
@@ -130,7 +130,7 @@ class World:
 
     # Shard operations
 
-    def prepare(self, number: AllocatedId, part: Part) -> Answer:
+    def prepare(self, number: AllocatedId, part: Participant) -> Answer:
         shard = self.shards[part.shard]
         at = ("prepare", number.id)
         if at not in shard.answers:
@@ -145,7 +145,7 @@ class World:
         return shard.answers[at]
 
     def commit(
-        self, number: AllocatedId, parts: Sequence[Part], others: tuple[ShardId, ...]
+        self, number: AllocatedId, parts: Sequence[Participant], others: tuple[ShardId, ...]
     ) -> Answer:
         home = self.shards[number.id.home]
         if number.id in home.answers:
@@ -153,7 +153,7 @@ class World:
         for part in parts:
             if self.shards[part.shard].group != home.group:
                 self.saw["elsewhere"] += 1
-                return Answer(Code.ELSEWHERE, (part.shard,))
+                return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
         for at, part in enumerate(parts):
             answer = self.shards[part.shard].judge(part, number.id)
             if answer is not OK:
@@ -174,7 +174,7 @@ class World:
     def settle(self, transaction: TransactionId) -> Answer:
         home = self.shards[transaction.home]
         if transaction not in home.answers:
-            home.answers[transaction] = Answer(Code.SETTLED)
+            home.answers[transaction] = Answer(Code.ABORTED)
             self.saw["settled against"] += 1
         return Answer(Code.OK, (int(home.answers[transaction].code is Code.OK),))
 
@@ -259,8 +259,8 @@ class World:
                 await asyncio.sleep(self.late())
             return found
 
-        async def carried_out(steps: Coordinator) -> Done | ShardKVError:
-            told: asyncio.Future[Done | ShardKVError] = self.loop.create_future()
+        async def carried_out(steps: Coordinator) -> TxnResult | ShardKVError:
+            told: asyncio.Future[TxnResult | ShardKVError] = self.loop.create_future()
             client.begin(client.carry_out(steps.run(), told))
             return await told
 
@@ -270,7 +270,7 @@ class World:
                 clock=self.loop.time, deadline=self.loop.time() + seconds, rng=self.rng,
             )  # fmt: skip
             outcome = await carried_out(steps)
-            if isinstance(outcome, Done):
+            if isinstance(outcome, TxnResult):
                 assert sum(int(row.value or 0) for row in steps.rows) == ACCOUNTS * OPENING
                 self.saw["snapshot"] += 1
             elif is_still:
@@ -285,7 +285,7 @@ class World:
                 SHARDS, lambda: one(self.rng.choice((0.02, 1))),
                 clock=self.loop.time, deadline=self.loop.time() + 5, rng=self.rng,
             )  # fmt: skip
-            if isinstance(await carried_out(still), Done):
+            if isinstance(await carried_out(still), TxnResult):
                 assert self.saw["snapshot"] > before, (
                     "the outer step succeeds only if the nested snapshot did"
                 )
@@ -314,7 +314,7 @@ class Client:
         writes: list[BatchWrite | Addition] = [Addition(source, -amount)]
         writes += [Addition(target, amount // len(targets)) for target in targets]
         writes += [BatchWrite(Op.APPEND, key, name.encode()) for key in accounts]
-        told: asyncio.Future[Done | ShardKVError] = world.loop.create_future()
+        told: asyncio.Future[TxnResult | ShardKVError] = world.loop.create_future()
         began = world.loop.time()
         steps = Coordinator(
             split_by_shard(checks, writes, shard_of),
@@ -325,7 +325,7 @@ class Client:
         )
         self.begin(self.carry_out(steps.run(), told))
         outcome = await told
-        if isinstance(outcome, Done):
+        if isinstance(outcome, TxnResult):
             world.steps.append(Done_(name, began, world.loop.time(), tuple(accounts)))
         elif isinstance(outcome, OutcomeUnknown):
             world.steps.append(Done_(name, began, appended=tuple(accounts)))
@@ -337,7 +337,7 @@ class Client:
         self.tasks.append(self.world.loop.create_task(work))
 
     async def carry_out(
-        self, steps: "Generator[Any, Any, None]", told: "asyncio.Future[Done | ShardKVError]"
+        self, steps: "Generator[Any, Any, None]", told: "asyncio.Future[TxnResult | ShardKVError]"
     ) -> None:
         reply: Any = None
         while True:
@@ -347,7 +347,7 @@ class Client:
                 return
             reply = await self.do(step, told)
 
-    async def do(self, step: Any, told: "asyncio.Future[Done | ShardKVError]") -> Any:
+    async def do(self, step: Any, told: "asyncio.Future[TxnResult | ShardKVError]") -> Any:
         world = self.world
         match step:
             case Locate():
@@ -359,7 +359,7 @@ class Client:
                 return AllocatedId(TransactionId(step.home, self.session, self.seq), 1)
             case PrepareAll(number, parts, seconds):
 
-                async def one(part: Part) -> Answer | ShardKVError:
+                async def one(part: Participant) -> Answer | ShardKVError:
                     said = await world.ask(lambda: world.prepare(number, part), seconds)
                     return said or Unavailable("nobody answered")
 

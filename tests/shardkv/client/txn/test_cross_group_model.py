@@ -46,19 +46,19 @@ from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
     Finish,
-    Forget,
+    ForgetOutcomes,
     Mutation,
     Op,
     OpenSession,
-    Part,
+    Participant,
     Prepare,
-    Raise,
-    Settle,
+    RaiseFeatureLevel,
+    ResolveOutcome,
     TransactionId,
 )
 from shardkv.statemachine.phases import SERVING_PHASES
 from shardkv.statemachine.rows import DATA, copy_prefix, decode_row
-from shardkv.transactions import Done
+from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
 from simulator.serializability import Step, find_anomaly
@@ -177,7 +177,7 @@ class Fair(World):
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
         match command:
-            case Commit() | Prepare() | Finish() | Settle() | Forget():
+            case Commit() | Prepare() | Finish() | ResolveOutcome() | ForgetOutcomes():
                 keys = self.judge.keys(command)
                 before = self.rows(replica, keys, overlay)
                 answer = self.apply(replica, command, overlay)
@@ -187,7 +187,7 @@ class Fair(World):
                 )
             case Mutation():
                 self.mutated(replica, command, overlay)
-            case OpenSession() | ExpireSessions() | Raise():
+            case OpenSession() | ExpireSessions() | RaiseFeatureLevel():
                 self.apply(replica, command, overlay)
             case _:
                 super().check(replica, command, overlay)
@@ -306,7 +306,7 @@ class Fair(World):
         task.turn += 1
         task.asked, task.answers = asked, {}
         if not asked:  # the task pauses briefly
-            task.asked = [Raise()]
+            task.asked = [RaiseFeatureLevel()]
         for at, command in enumerate(task.asked):
             gid = self.knows(command)
             self.letters.append(Letter(gid, command, name, task.turn, at))
@@ -326,7 +326,7 @@ class Fair(World):
         age."""
         for gid in GIDS:
             if self.groups[gid].committed.machine.level < 3:
-                self.bag.append(Proposal(gid, Raise(3)))
+                self.bag.append(Proposal(gid, RaiseFeatureLevel(3)))
         machine = self.groups[self.rng.choice(GIDS)].committed.machine
         parts = list(machine.prepared_parts())
         if parts and self.rng.random() < 0.6:
@@ -336,15 +336,15 @@ class Fair(World):
             self.begin(self.collect(*self.rng.choice(outcomes)), 0.05)
 
     def resolve(self, shard: ShardId, id_: TransactionId, home_floor: int) -> Asking:
-        (said,) = yield from asked([Settle(*id_, home_floor)], 4)
-        if said.code in (Code.OK, Code.GONE):
+        (said,) = yield from asked([ResolveOutcome(*id_, home_floor)], 4)
+        if said.code in (Code.OK, Code.TRANSACTION_NOT_FOUND):
             done = said == Answer(Code.OK, (1,))
             yield from asked([Finish(shard, id_, done)], 4)
 
     def collect(self, id_: TransactionId, others: Sequence[ShardId]) -> Asking:
         told = yield from asked([Finish(shard, id_, True) for shard in others], 4)
         if all(answer.code is Code.OK for answer in told):
-            yield from asked([Forget(id_.home, (id_,))], 2)
+            yield from asked([ForgetOutcomes(id_.home, (id_,))], 2)
 
     def expire(self) -> None:
         """Let a leader expire a session as idle."""
@@ -512,7 +512,7 @@ class Client:
             # In case the client crashes.
             world.steps[name] = Step(name, began, appended=tuple(written))
             told = yield from self.coordinate(checks, writes)
-            if isinstance(told, Done):
+            if isinstance(told, TxnResult):
                 read = tuple([(key, lasting(value)) for key, (value, _) in seen.items()])
                 world.steps[name] = Step(name, began, world.tick(), tuple(written), read)
                 return
@@ -523,7 +523,7 @@ class Client:
 
     def coordinate(
         self, checks: Sequence[Check], writes: Sequence[BatchWrite]
-    ) -> Generator[Any, Any, Done | ShardKVError]:
+    ) -> Generator[Any, Any, TxnResult | ShardKVError]:
         """Run the client's real coordinator against this model."""
         world = self.world
         coordinator = Coordinator(
@@ -533,7 +533,7 @@ class Client:
             deadline=world.now + self.rng.choice((5.0, 100.0, 1000.0)),
             rng=self.rng,
         )
-        told: list[Done | ShardKVError] = []
+        told: list[TxnResult | ShardKVError] = []
         steps = coordinator.run()
         if self.rng.random() < 0.5:
             yield from self.carry_out(steps, told)
@@ -547,7 +547,7 @@ class Client:
         return OutcomeUnknown("the clerk has died")
 
     def carry_out(
-        self, steps: Generator[Any, Any, None], told: list[Done | ShardKVError]
+        self, steps: Generator[Any, Any, None], told: list[TxnResult | ShardKVError]
     ) -> Asking:
         """Execute the steps, as a minimal version of `client/txn/transaction_runner.py`."""
         world = self.world
@@ -561,7 +561,7 @@ class Client:
             answer = None
             match step:
                 case Locate(shards):
-                    answer = {shard: world.knows(Forget(shard)) for shard in shards}
+                    answer = {shard: world.knows(ForgetOutcomes(shard)) for shard in shards}
                 case ProbeHome():
                     answer = ""
                 case AllocateId(home):
@@ -581,7 +581,7 @@ class Client:
                         self.forget_session(number.id.home)
                         answer = OutcomeUnknown("the session expired")
                 case QueryOutcome(number):
-                    (said,) = yield from asked([Settle(*number.id, number.floor)], 9)
+                    (said,) = yield from asked([ResolveOutcome(*number.id, number.floor)], 9)
                     answer = Unavailable("silent") if said.code in AGAIN else said
                 case Release(number):
                     self.answered(*number.id)
@@ -589,7 +589,7 @@ class Client:
                     ends = yield from asked([Finish(shard, id_, done) for shard in shards], 3)
                     answer = all(end.code is Code.OK for end in ends)
                 case ScheduleForget(id_):
-                    yield from asked([Forget(id_.home, (id_,))], 2)
+                    yield from asked([ForgetOutcomes(id_.home, (id_,))], 2)
                 case RunInBackground(more):
                     world.begin(self.carry_out(more, []), 0.05)
                 case ReportResult(outcome):
@@ -600,7 +600,7 @@ class Client:
                     raise AssertionError(step)
 
     def prepare(
-        self, number: AllocatedId, parts: Sequence[Part]
+        self, number: AllocatedId, parts: Sequence[Participant]
     ) -> Generator[Any, Any, list[Answer | ShardKVError]]:
         if not (yield from self.sessions_for([part.shard for part in parts])):
             return [Unavailable("no session")] * len(parts)
@@ -654,8 +654,9 @@ def run(seed: int, events: int = 2500) -> Fair:
 
 
 SEEN = (
-    "transaction over groups", "prepare TAKEN", "commit CHECK_FAILED", "commit SETTLED",
-    "commit TAKEN", "settle OK", "settle GONE", "finish OK", "forget OK", "installed with changes",
+    "transaction over groups", "prepare LOCK_CONFLICT", "commit CHECK_FAILED", "commit ABORTED",
+    "commit LOCK_CONFLICT", "resolveoutcome OK", "resolveoutcome TRANSACTION_NOT_FOUND",
+    "finish OK", "forgetoutcomes OK", "installed with changes",
     "read that met a lock", "somebody died", "told CheckFailed", "told OutcomeUnknown",
 )  # fmt: skip
 """States that the runs must reach. A model that never reaches the hard states proves nothing."""
@@ -680,11 +681,11 @@ def test_commit_rejected_by_a_lock_never_applies_on_retry() -> None:
     writes = (BatchWrite(Op.PUT, b"c", b"z"),)
     assert bank.b.apply(Prepare(S2, bank.in_b, 2, 1, another, 1, (), writes)).code is Code.OK
 
-    assert bank.b.apply(commit) == Answer(Code.TAKEN)
+    assert bank.b.apply(commit) == Answer(Code.LOCK_CONFLICT)
     bank.b.apply(Finish(S2, another, False))
 
-    assert bank.b.apply(commit) == Answer(Code.TAKEN)
-    assert bank.b.apply(Settle(*commit.id, 1)) == ok(0)
+    assert bank.b.apply(commit) == Answer(Code.LOCK_CONFLICT)
+    assert bank.b.apply(ResolveOutcome(*commit.id, 1)) == ok(0)
 
 
 def test_replanning_settles_previous_transaction_id_first() -> None:
@@ -702,7 +703,7 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
     assert steps.send("") == AllocateId(S3)
     commit = steps.send(number)
     assert isinstance(commit, Decide) and len(commit.parts) == 2
-    asks = steps.send(Answer(Code.ELSEWHERE, (0,)))
+    asks = steps.send(Answer(Code.SHARD_NOT_LOCAL, (0,)))
     assert isinstance(asks, QueryOutcome) and asks.allocated == number
     told = []
     step = steps.send(ok(0))

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from shardkv.client.txn.key_queues import OVERTAKEN_MAX, KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.errors import CheckFailed, Unavailable
-from shardkv.transactions import Checked, Done, Written
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.transactions import Version as checked_version
 from shardkv.types import Put, Row, Version
 
@@ -124,15 +124,15 @@ class _Row(_Clerk):
         return self.row
 
     async def txn(
-        self, checks: tuple[Checked, ...], writes: tuple[Written, ...], *, timeout: float
-    ) -> Done:
+        self, checks: tuple[TxnCheck, ...], writes: tuple[TxnWrite, ...], *, timeout: float
+    ) -> TxnResult:
         await self._work()
         (check,), (write,) = checks, writes
         if check != checked_version(b"n", self.row.version):
             raise CheckFailed(0, self.row.version)
         assert isinstance(write, Put) and isinstance(write.value, bytes)
         self.row = Row(write.value, Version(self.row.version + 1))
-        return Done((self.row.version,), (None,))
+        return TxnResult((self.row.version,), (None,))
 
 
 @pytest.mark.slow
@@ -172,8 +172,8 @@ class _Changing(_Clerk):
         return Row(b"1", Version(1))
 
     async def txn(
-        self, checks: tuple[Checked, ...], writes: tuple[Written, ...], *, timeout: float
-    ) -> Done:
+        self, checks: tuple[TxnCheck, ...], writes: tuple[TxnWrite, ...], *, timeout: float
+    ) -> TxnResult:
         raise CheckFailed(0, Version(2))
 
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from labrpc.sim.chance import Chance
+from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv import DecodeError, EncodeError, InvalidArgument, aio
 from simulator.cluster import SimCluster
@@ -16,7 +16,7 @@ def simulate(scenario: Callable[[SimCluster, aio.Store, aio.Store], Awaitable[No
     """Run a scenario with two clients of a three-node cluster."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("views"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams("views"), nodes=3, groups=2)
         await cluster.start()
         (one, controller), (other, second_controller) = cluster.client(), cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids])

@@ -13,7 +13,7 @@ from shardctrler.types import Access
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable, encode_table
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.datadir import access_file, node_directory
-from shardkv.errors import Unavailable, WrongLogin
+from shardkv.errors import InvalidCredentials, Unavailable
 from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.server.config_feed import WATCH_SECONDS, ConfigFeed
 from tests.support.controllers import ControllerWorld, group
@@ -103,7 +103,7 @@ def test_unknown_login_triggers_rate_limited_table_refresh(tmp_path: Path) -> No
             node.authenticator.authenticate(Credential("web", bytes([n] * 32))) for n in range(100)
         ]
         refused = await asyncio.gather(*wrong, return_exceptions=True)
-        assert {type(error) for error in refused} == {WrongLogin}
+        assert {type(error) for error in refused} == {InvalidCredentials}
         assert world.network.counts.calls - before < 5
         assert asyncio.get_running_loop().time() - began < 1.5
 
@@ -210,7 +210,7 @@ def test_failed_logins_do_not_make_user_table_stale(tmp_path: Path) -> None:
         while not wrong.done():
             assert node.access.age < 5
             await asyncio.sleep(0.0001)
-        assert isinstance(wrong.exception(), WrongLogin)
+        assert isinstance(wrong.exception(), InvalidCredentials)
 
     run(main())
 
@@ -252,7 +252,7 @@ def test_user_table_version_never_goes_backward(tmp_path: Path) -> None:
         node = Hearing(world, tmp_path).start()
         await asyncio.sleep(5)
 
-        with pytest.raises(WrongLogin):
+        with pytest.raises(InvalidCredentials):
             await node.authenticator.authenticate(SHOWN)
 
     run(main())

@@ -124,7 +124,7 @@ def test_lost_lines_are_counted_once_file_is_writable(tmp_path: Path) -> None:
 def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> None:
     lines = Lines()
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.fronts[0].logins.authenticator.audit = lines.audit
         for key in ("web/a", "web/b", "billing/7"):
             await world.http.put(f"/kv/{key}", "1", **bearer(WRITER))
@@ -135,7 +135,7 @@ def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> No
         await world.http.ask("POST", "/cluster/leave", b'{"gids": [2]}', headers)
         lines.audit.close()
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, scenario, table=TABLE)
 
     assert lines.of("event", "user", "what", "count") == [
         ("login", "writer", "login", 1),

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential, digest_of
-from shardkv.errors import Unavailable, WrongLogin
+from shardkv.errors import InvalidCredentials, Unavailable
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authenticator import AnonymousCallers, Authenticator
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS
@@ -36,7 +36,7 @@ def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
     authenticator = Authenticator(UserIndex(1, TABLE), silent)
 
     assert run(authenticator.authenticate(None, ["ops.example"])) == OPS
-    with pytest.raises(WrongLogin):
+    with pytest.raises(InvalidCredentials):
         run(authenticator.authenticate(Credential("web", b"\1" * 32), ["ops.example"]))
 
 

@@ -10,7 +10,7 @@ from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.client.key_range import KeyRange
 from shardkv.client.recipes.files import Files
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.node.auth.authorized_store import AuthorizedClerk, AuthorizedFiles, AuthorizedInternals
 from shardkv.transactions import AtLeast
 from shardkv.types import Put
@@ -53,7 +53,7 @@ async def test_every_internal_method_checks_its_key() -> None:
 
     assert methods(AuthorizedInternals) == set(calls)
     for name, arguments in calls.items():
-        with pytest.raises(NotAllowed):
+        with pytest.raises(PermissionDenied):
             await getattr(internals, name)(*arguments)
 
 
@@ -64,7 +64,7 @@ def test_revoked_permission_ends_open_watch() -> None:
 
     store.permissions = KeyPermissions("web", (b"shared/a",), ())
 
-    with pytest.raises(NotAllowed, match="list keys with prefix 'shared/'"):
+    with pytest.raises(PermissionDenied, match="list keys with prefix 'shared/'"):
         store.reauthorize()
 
 
@@ -76,5 +76,5 @@ def test_transaction_with_one_forbidden_key_is_not_sent() -> None:
         ([], [Put("web/a", "1"), Put("billing", "1")]),
         ([AtLeast("web/a", 5)], [Put("{billing}web/", "1")]),
     ):
-        with pytest.raises(NotAllowed, match="billing"):
+        with pytest.raises(PermissionDenied, match="billing"):
             asyncio.run(store.txn(checks, writes))

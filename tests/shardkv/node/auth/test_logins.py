@@ -10,7 +10,13 @@ from labrpc.sim.loop import run
 from shardkv.access.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from shardkv.access.table import OPEN, UserIndex
 from shardkv.access.tokens import Credential
-from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
+from shardkv.errors import (
+    InvalidArgument,
+    InvalidCredentials,
+    Overloaded,
+    TooManyLogins,
+    Unauthenticated,
+)
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from tests.support.users import (
@@ -51,11 +57,11 @@ class Endpoint:
         """Log in, and return the user's name or the name of the error."""
         try:
             return (await self.logins.verify_login(name, password, address)).name
-        except (WrongLogin, Overloaded) as error:
+        except (InvalidCredentials, Overloaded) as error:
             return type(error).__name__
 
 
-def story(play: Callable[[], Awaitable[None]]) -> None:
+def scenario(play: Callable[[], Awaitable[None]]) -> None:
     run(play())
 
 
@@ -74,11 +80,11 @@ def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
     async def play() -> None:
         endpoint = Endpoint()
         assert await endpoint.ask(f"\ufeff{PASSWORD}\r") == "ops"
-        assert await endpoint.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
+        assert await endpoint.ask(f"\ufeff{WRONG}\r") == "InvalidCredentials"
         header = f"Bearer \ufeff{RIGHT.token}".encode()
         assert (await endpoint.logins.authenticate([header], HERE)).name == "ops"
 
-    story(play)
+    scenario(play)
 
 
 def test_password_is_hashed_once_and_cached() -> None:
@@ -89,9 +95,9 @@ def test_password_is_hashed_once_and_cached() -> None:
         assert endpoint.computed == 1
 
         endpoint.authenticator.replace(UserIndex(2, TABLE))  # without that password
-        assert await endpoint.ask() == "WrongLogin"
+        assert await endpoint.ask() == "InvalidCredentials"
 
-    story(play)
+    scenario(play)
 
 
 def test_password_guesses_are_throttled_per_source() -> None:
@@ -99,7 +105,7 @@ def test_password_guesses_are_throttled_per_source() -> None:
         endpoint = Endpoint()
         assert await endpoint.ask() == "ops"
         for number in range(GUESSES_MAX):
-            assert await endpoint.ask(f"{WRONG} {number}") == "WrongLogin"
+            assert await endpoint.ask(f"{WRONG} {number}") == "InvalidCredentials"
         computed = endpoint.computed
 
         # Even the correct, cached password is rejected. Otherwise guesses would be free.
@@ -110,11 +116,11 @@ def test_password_guesses_are_throttled_per_source() -> None:
 
         await asyncio.sleep(GUESS_SECONDS)
         assert [await endpoint.ask(WRONG), await endpoint.ask(WRONG)] == [
-            "WrongLogin",
+            "InvalidCredentials",
             "TooManyLogins",
         ]
 
-    story(play)
+    scenario(play)
 
 
 def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
@@ -122,11 +128,11 @@ def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
         endpoint = Endpoint()
         guesses = [endpoint.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
         outcomes = await asyncio.gather(*guesses)
-        assert outcomes == ["WrongLogin"] * GUESSES_MAX + ["TooManyLogins"] * (
+        assert outcomes == ["InvalidCredentials"] * GUESSES_MAX + ["TooManyLogins"] * (
             WAITING_MAX - GUESSES_MAX
         )
 
-    story(play)
+    scenario(play)
 
 
 def test_login_queue_is_bounded_under_a_flood() -> None:
@@ -136,7 +142,7 @@ def test_login_queue_is_bounded_under_a_flood() -> None:
         outcomes = await asyncio.gather(*flood)
         assert outcomes.count("Overloaded") == 100 - WAITING_MAX - 1
 
-    story(play)
+    scenario(play)
 
 
 def test_ipv6_addresses_in_one_prefix_share_a_throttle() -> None:
@@ -145,9 +151,9 @@ def test_ipv6_addresses_in_one_prefix_share_a_throttle() -> None:
         for number in range(GUESSES_MAX):
             await endpoint.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
         assert await endpoint.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
-        assert await endpoint.ask(WRONG, "2001:db8:1:3::1") == "WrongLogin"
+        assert await endpoint.ask(WRONG, "2001:db8:1:3::1") == "InvalidCredentials"
 
-    story(play)
+    scenario(play)
 
 
 def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
@@ -165,14 +171,14 @@ def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
             assert (await endpoint.logins.authenticate(shown, HERE)).name == "ops"
         wrong = (basic(f"web:{token}"), basic("ops"), [b"Basic ?"], [b"Bearer x"], basic("A b:x"))
         for shown in wrong:
-            with pytest.raises(WrongLogin):
+            with pytest.raises(InvalidCredentials):
                 await endpoint.logins.authenticate(shown, THERE)
-        with pytest.raises(NotLoggedIn):
+        with pytest.raises(Unauthenticated):
             await endpoint.logins.authenticate([b"Digest x"], HERE)
         with pytest.raises(InvalidArgument):
             await endpoint.logins.authenticate(basic(f"ops:{PASSWORD}") * 2, HERE)
 
-    story(play)
+    scenario(play)
 
 
 def test_open_cluster_hashes_no_passwords() -> None:
@@ -180,7 +186,7 @@ def test_open_cluster_hashes_no_passwords() -> None:
         endpoint = Endpoint(UserIndex(0, OPEN))
         assert (await endpoint.ask(WRONG), endpoint.computed) == ("anybody", 0)
 
-    story(play)
+    scenario(play)
 
 
 def test_throttle_error_includes_retry_delay() -> None:
@@ -199,14 +205,14 @@ def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
         for address in (HERE, THERE):
             assert (await endpoint.logins.authenticate(header(), address)).name == "ops"
         for guess in range(GUESSES_MAX):
-            with pytest.raises(WrongLogin):
+            with pytest.raises(InvalidCredentials):
                 await endpoint.logins.authenticate(header(f"{WRONG} {guess}"), HERE)
 
         with pytest.raises(TooManyLogins):
             await endpoint.logins.authenticate(header(), HERE)
         assert (await endpoint.logins.authenticate(header(), THERE)).name == "ops"
 
-    story(play)
+    scenario(play)
 
 
 @pytest.mark.parametrize("shown", [header(), [f"Bearer {secret('ops').token}".encode()]])
@@ -220,7 +226,7 @@ def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) ->
         assert not (await endpoint.logins.authenticate(shown, HERE)).is_operator
 
         endpoint.authenticator.replace(UserIndex(3, TABLE.without_user("ops")))
-        with pytest.raises(WrongLogin):
+        with pytest.raises(InvalidCredentials):
             await endpoint.logins.authenticate(shown, HERE)
 
-    story(play)
+    scenario(play)

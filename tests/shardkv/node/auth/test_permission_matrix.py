@@ -22,7 +22,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as pb
 from shardkv.access.rpc_table import METHODS as RPCS
 from shardkv.access.rules import AccessRule
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from shardkv.http.routes import ROUTES
 from shardkv.node import grpc_kv
 from shardkv.protocol import (
@@ -384,7 +384,7 @@ TRANSACTION_WRITES = [
     lambda key, _: c.Addition(key, 1),
 ]
 CHECKS = {c.CheckKind.VERSION: None, c.CheckKind.VALUE: b"new", c.CheckKind.AT_LEAST: 1}
-KEYLESS = {c.OpenSession, c.OpenSessionFor, c.Finish, c.Settle, c.Forget}
+KEYLESS = {c.OpenSession, c.OpenSessionFor, c.Finish, c.ResolveOutcome, c.ForgetOutcomes}
 """These name no keys. `tests/shardkv/server/test_authorization.py` tests who may send them."""
 
 
@@ -407,7 +407,7 @@ def command(kind, need, build, own=None, method=None):
         others = [read(OWN_IN[shard])] * (not method and may(caller.user, READ, Keys(OWN)))
         result = await caller.frame(shard, [*others, built, *others], method)
         if kind is c.Prepare and not result[0]:
-            await caller.frame(home[0], [c.Settle(*home)])
+            await caller.frame(home[0], [c.ResolveOutcome(*home)])
             await caller.frame(shard, [c.Finish(shard, built.id, committed=False)])
         return result
 
@@ -418,7 +418,7 @@ def carried(kind, numbers, checks, writes, **options):
     if kind is c.Batch:
         return c.Batch(*numbers, writes, **options)
     if kind is c.Commit:
-        return c.Commit(*numbers, (c.Part(numbers[0], checks, writes),), **options)
+        return c.Commit(*numbers, (c.Participant(numbers[0], checks, writes),), **options)
     return c.Prepare(*numbers, None, None, checks, writes, **options)
 
 
@@ -462,8 +462,8 @@ async def send_second_part(caller, keys):
         each for each in range(SHARDS) if each != shard and caller.gid(each) == caller.gid(shard)
     )
     parts = (
-        c.Part(home, (), (own_put(home),)),
-        c.Part(shard, (), (c.BatchWrite(c.Op.DELETE, key),)),
+        c.Participant(home, (), (own_put(home),)),
+        c.Participant(shard, (), (c.BatchWrite(c.Op.DELETE, key),)),
     )
     return await caller.frame(home, [c.Commit(*await caller.numbered(home), parts)])
 
@@ -603,7 +603,7 @@ def client(name, need, selections, call, own=None):
             caller.clerk = caller.matrix.native.clerk(caller.user)
         try:
             return False, repr(await call(caller.clerk, keys)).encode()
-        except NotAllowed:
+        except PermissionDenied:
             return True, b""
 
     return Request(name, need, selections, send, own)

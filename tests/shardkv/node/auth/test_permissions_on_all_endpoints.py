@@ -27,7 +27,7 @@ from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory
-from shardkv.errors import CheckFailed, NotAllowed
+from shardkv.errors import CheckFailed, PermissionDenied
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process.node import Node
 from shardkv.protocol import (
@@ -44,7 +44,7 @@ from shardkv.protocol import (
 )
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, RenewTtls
+from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
 from shardkv.settings import sources
 from shardkv.transactions import Value
 from shardkv.types import Put
@@ -84,7 +84,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
 def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     """Return, for each method with keys, a request that reads this key of shard 0 and one that
     writes it."""
-    commit = encode(Commit(0, 9, 1, 1, (Part(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
+    commit = encode(Commit(0, 9, 1, 1, (Participant(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
     page = lists.ListFrame(
         gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
     )
@@ -137,7 +137,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
 def test_every_rpc_enforces_its_permission() -> None:
     """A method without a rule requires the operator permission."""
 
-    async def story(world: AuthorizedCluster) -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
         key, (gid, to) = key_in(0, b"web/"), world.leader_of(0)
         await world.ops.put(key, "1")
         port = world.cluster.nodes[to].transport
@@ -173,7 +173,7 @@ def test_every_rpc_enforces_its_permission() -> None:
             if method in writing:
                 assert await allowed(method, writing[method]) == {WRITER, OPS}, method
 
-    with_users(story)
+    with_users(scenario)
 
 
 # The twin
@@ -266,7 +266,7 @@ async def by_clerk(clerk: Clerk, step: Step, consistency: str) -> object:
                 await clerk.txn(checks, [Put(key, step.value) for key in step.writes])
     except CheckFailed:
         return False
-    except NotAllowed as error:
+    except PermissionDenied as error:
         return No(frozenset({str(error)}))
     return True
 
@@ -337,7 +337,7 @@ async def by_typed(authenticator: TypedAuthenticator, step: Step) -> object:
 def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path) -> None:
     """Permission errors must be the same for existing and missing keys."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
         judged = AuthorizedCluster(world.cluster, front.logins.authenticator)
         clerk, authenticator = (
@@ -367,4 +367,4 @@ def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path)
             rows = judged.ops.list(values=True)
             assert {row.key.decode(): _text(row.value) async for row in rows} == stored
 
-    with_world(tmp_path, story, table=TABLE.with_user(TWIN))
+    with_world(tmp_path, scenario, table=TABLE.with_user(TWIN))

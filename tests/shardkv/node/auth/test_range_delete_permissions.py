@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.client import range_delete
-from shardkv.errors import NotAllowed
+from shardkv.errors import PermissionDenied
 from tests.support.http import World, with_world
 from tests.support.internal_rows import ID, collection, stored
 from tests.support.limited_users import AuthorizedCluster
@@ -14,7 +14,7 @@ from tests.support.users import READER, TABLE, WRITER, bearer
 
 
 def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         judged = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
         writer, reader = judged.clerk(WRITER), judged.clerk(READER)
         async with judged.closing:
@@ -25,14 +25,14 @@ def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Pa
                 lambda: writer.delete_prefix("", all_keys=True),
                 lambda: writer.delete_range("web/a", "y"),
             ):
-                with pytest.raises(NotAllowed, match="delete keys with prefix"):
+                with pytest.raises(PermissionDenied, match="delete keys with prefix"):
                     await denied()
 
             assert await writer.delete_range("web/b", "web0") == 1
             assert await writer.delete_prefix("web/") == 1
             assert await judged.ops.count() == 2
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, body, table=TABLE)
 
 
 def test_an_http_delete_stops_when_its_user_is_removed(
@@ -42,7 +42,7 @@ def test_an_http_delete_stops_when_its_user_is_removed(
     monkeypatch.setattr(range_delete, "STEP_KEYS", 1)
     monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 2)
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         judged = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
         async with judged.closing:
             await judged.ops.put_many({f"web/{{t}}{number}": "v" for number in range(20)})
@@ -57,7 +57,7 @@ def test_an_http_delete_stops_when_its_user_is_removed(
             assert answer.status == 401
             assert 0 < answer.json()["deleted"] == 20 - await judged.ops.count() < 20
 
-    with_world(tmp_path, story, table=TABLE)
+    with_world(tmp_path, body, table=TABLE)
 
 
 def test_a_restricted_user_deletes_only_its_own_collections(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, UserIndex
 from shardkv.datadir import token_usage_file
-from shardkv.errors import TokenExpired, WrongLogin
+from shardkv.errors import InvalidCredentials, TokenExpired
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.token_monitor import CLOCK_SECONDS, USAGE_SECONDS, TokenMonitor
@@ -71,9 +71,9 @@ def test_a_step_of_the_clock_is_noticed(tmp_path: Path) -> None:
 def test_only_holder_of_expired_token_learns_it_expired() -> None:
     authenticator = Authenticator(UserIndex(1, EXPIRING), silent, wall_clock=lambda: EXPIRES)
 
-    with pytest.raises(WrongLogin) as wrong:
+    with pytest.raises(InvalidCredentials) as wrong:
         authenticator.authenticate_locally(secret(WRITER.name)._replace(secret=bytes(32)))
-    assert type(wrong.value) is WrongLogin
+    assert type(wrong.value) is InvalidCredentials
     authenticator.replace(UserIndex(2, EXPIRING.with_user(OPEN.anybody)))
     assert authenticator.authenticate_locally(secret(WRITER.name)) == OPEN.anybody
 
@@ -115,7 +115,7 @@ def test_a_damaged_file_is_reported_and_ignored(
 
 
 def test_a_web_ui_session_ends_with_its_token(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         http, authenticator = world.http, world.fronts[0].logins.authenticator
         body = json.dumps({"name": WRITER.name, "secret": secret(WRITER.name).token}).encode()
         authenticator.wall_clock = lambda: START
@@ -130,4 +130,4 @@ def test_a_web_ui_session_ends_with_its_token(tmp_path: Path) -> None:
         assert (ended.problem, ended.json()["detail"]) == ("login-required", str(TokenExpired()))
         assert (await http.ask("POST", "/login", body, JSON)).problem == "token-expired"
 
-    with_world(tmp_path, story, table=EXPIRING)
+    with_world(tmp_path, scenario, table=EXPIRING)
