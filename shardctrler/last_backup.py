@@ -43,9 +43,8 @@ def record_backup_command(
     gids = (_LAST_BACKUP, _LAST_POINT) if is_point else (_LAST_BACKUP,)
     if all(_recorded(directory, gid) == seconds for gid in gids):
         return None
-    groups = dict.fromkeys(
-        gids, GroupRecord(RETIRED, seconds, ())
-    )  # `RestoreConfig` keeps all others.
+    # `RestoreConfig` keeps all others.
+    groups = dict.fromkeys(gids, GroupRecord(RETIRED, seconds, ()))
     return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
 
 

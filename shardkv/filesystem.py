@@ -247,9 +247,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             except (NoSuchFile, NotAFile):  # The path may still be a directory.
                 if not self._has_files(kv, key):
                     raise
-            except (
-                PermissionDenied
-            ) as refusal:  # Permission for the prefix `web/` does not cover `web`.
+            except PermissionDenied as refusal:
+                # Permission for the prefix `web/` does not cover `web`.
                 try:
                     has_files = self._has_files(kv, key)
                 except PermissionDenied:

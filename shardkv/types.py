@@ -66,9 +66,8 @@ class Code(IntEnum):
     IDEMPOTENCY_KEY_REUSED = 3  # (): the idempotency key belongs to a different request
     CHECK_FAILED = 4  # (zero-based index of the check, version of its key)
     NOT_A_NUMBER = 5  # (operation index): the value is not an integer, or the sum overflows
-    LOCK_CONFLICT = (
-        6  # (): another transaction has locked a key, or the shard has too many in progress
-    )
+    # (): another transaction has locked a key, or the shard has too many in progress
+    LOCK_CONFLICT = 6
     ABORTED = 7  # (): an outcome query arrived before the commit and aborted the transaction
     SUPERSEDED = 8  # (): the client of this hinted write has since written the key again
     # Rejections by the session table, which are never recorded.
@@ -77,23 +76,20 @@ class Code(IntEnum):
     SEQUENCE_OVER_WINDOW = 12  # (window): the session has too many requests in flight; see `LOCKED`
     SEQUENCE_REUSED = 13  # (): the sequence number belongs to a different command
     SESSIONS_FULL = 14  # (limit): no session can be opened until some expire
-    TOO_MANY_IDEMPOTENCY_KEYS = (
-        15  # (limit): the shard is at its limit of idempotency keys; not applied
-    )
+    # (limit): the shard is at its limit of idempotency keys; not applied
+    TOO_MANY_IDEMPOTENCY_KEYS = 15
     # Routing errors. Nothing changed, so the request may be retried here or at another group.
     WRONG_GROUP = 20  # (config number[, owner in that config]): the shard is not served here
     NOT_READY = 21  # (config number, source group): the shard is still migrating from the source
     SHARD_NOT_LOCAL = 23  # (shard): another shard of the transaction is not served here
-    TRANSACTION_NOT_FOUND = (
-        24  # (): the home shard has no record of the transaction and can never commit it
-    )
+    # (): the home shard has no record of the transaction and can never commit it
+    TRANSACTION_NOT_FOUND = 24
     FEATURE_LEVEL_TOO_LOW = 25  # (group's feature level): some node may not support the command yet
     # Rejections of configuration and migration steps.
     STALE_CONFIG = 30  # (config number): a later configuration has already decided about the shard
     CONFIG_OUT_OF_ORDER = 31  # (config number): configurations must be applied in sequence
-    MIGRATION_IN_PROGRESS = (
-        32  # (config number): incoming or outgoing migrations are still in progress
-    )
+    # (config number): incoming or outgoing migrations are still in progress
+    MIGRATION_IN_PROGRESS = 32
     TRANSFER_MISMATCH = 33  # (): the transfer, cursor or phase differs from the staged one
     BAD_COMMAND = 40  # (): the command is invalid, and the leader should have rejected it
 

@@ -26,7 +26,7 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
-from shardkv.statemachine.idempotency import PASS_TIME_SECONDS
+from shardkv.statemachine.idempotency import AGE_STEP_SECONDS
 
 RAFT_TIMINGS: Final = (
     (0.1, 0.5, 1.0), (0.05, 0.2, 0.5), (0.1, 0.4, 2.0), (0.5, 1.6, 2.0), (0.01, 0.04, 0.1)
@@ -132,8 +132,8 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
         ),
         (
             vars(shardkv.server.session_expiry),
-            "PASS_TIME_SECONDS",
-            min(PASS_TIME_SECONDS, knobs.session_idle_seconds / 5),
+            "AGE_STEP_SECONDS",
+            min(AGE_STEP_SECONDS, knobs.session_idle_seconds / 5),
         ),
     )
     before = [module[name] for module, name, _ in places]

@@ -319,7 +319,7 @@ class StoreInvariants:
         self.transactions.check_applied(machine.gid, place[0], command, answer, before, after)
         return answer
 
-    # The interface for the transaction checker; see `transaction_checker.Canonical`
+    # The interface for the transaction checker; see `transaction_checker.CanonicalState`
 
     def state_of(self, key: bytes) -> tuple[bytes | None, int]:
         known = self._timeline(key).states[-1]

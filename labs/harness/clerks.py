@@ -83,9 +83,8 @@ class Recorder:
     def look_for_contradiction(self, edition: Edition) -> None:
         """After another failure, look for a linearizability violation to visualize."""
         if RECORDER.get() is not None:
-            with suppress(
-                NotLinearizable, SearchExhausted
-            ):  # the original failure is the one reported
+            # The original failure is the one reported.
+            with suppress(NotLinearizable, SearchExhausted):
                 self.judge(edition)
 
     def out_of_time(self) -> LabFailure:

@@ -146,9 +146,8 @@ class UserLists(Lists):
         """Return whether a head or a segment proves that a row is a home."""
         assert form_of(row.key) is HOME, "the value and the TTL decide every other form"
         if row.value:
-            with suppress(
-                PermissionDenied
-            ):  # The value may be any text, and segments are proof too.
+            # The value may be any text, and segments are proof too.
+            with suppress(PermissionDenied):
                 head = await self._read(row.value, options)
                 if head is not None and is_head_of(head.value, row.key):
                     return True

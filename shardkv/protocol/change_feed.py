@@ -125,10 +125,10 @@ def _decode_position(row: Any) -> WatchPosition:
     if type(row) is not list or len(row) not in (1, 3):
         raise BadFrame("a watch position must be [shards] or [shards, epoch, index]")
     shards, *mark = row
-    return WatchPosition(_decode_shards(shards), _decode_mark(mark) if mark else None)
+    return WatchPosition(_decode_shards(shards), _decode_shard_position(mark) if mark else None)
 
 
-_decode_mark: Final = array(ShardPosition, uint("epoch"), uint("index"))
+_decode_shard_position: Final = array(ShardPosition, uint("epoch"), uint("index"))
 decode_feed_request: Final = message(
     ChangeFeedRequest, group_id, uint("config number"), uint("wait_ms", 0, WAIT_MS_MAX),
     blob("prefix", KEY_BYTES_MAX), flag("exact-key flag"),

@@ -47,8 +47,8 @@ from shardkv.protocol import (
     two_phase_codec,
 )
 from shardkv.protocol.commands import (
+    AGE_STEP_MS_MAX,
     COPY_END,
-    PASS_TIME_MS_MAX,
     AbandonTransfer,
     AdvanceShardAge,
     Batch,
@@ -114,7 +114,7 @@ _PLAIN: Final[tuple[Codec, ...]] = (
         ExpireSessions, FORMAT, 11, shard_id,
         list_of("sessions", array(as_tuple, session_id, uint("last seq")), 1, EXPIRE_SESSIONS_MAX),
     ),
-    codec(AdvanceShardAge, FORMAT, 12, shard_id, uint("ms", 0, PASS_TIME_MS_MAX)),
+    codec(AdvanceShardAge, FORMAT, 12, shard_id, uint("ms", 0, AGE_STEP_MS_MAX)),
     codec(Configure, FORMAT, 20, _configuration),
     codec(Drop, FORMAT, 23, shard_id, config_number),
     codec(Install, FORMAT, 25, shard_id, config_number, copy_id, uint("end")),

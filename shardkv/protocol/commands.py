@@ -70,7 +70,7 @@ def cursor_counter(cursor: bytes) -> int | None:
 TOKEN_BYTES: Final = 16
 ONCE_BYTES_MAX: Final = 255
 """Maximum length of an idempotency key as supplied by the client."""
-PASS_TIME_MS_MAX: Final = 900 * 1000
+AGE_STEP_MS_MAX: Final = 900 * 1000
 """Maximum time that one `AdvanceShardAge` adds, however long the shard's leader was paused."""
 
 

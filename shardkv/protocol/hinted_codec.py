@@ -1,6 +1,6 @@
 """Encoding of command format 5, which hinted writes use.
 
-    [5, 13]                                                           Raise, to level 5
+    [5, 13]                                                           RaiseFeatureLevel to 5
     [5, 40, shard, session, seq, floor, key, value or nil,
             [version, horizon] or nil, [writer, counter]]             HintedWrite
     [5, 41, shard, [prefix, ...]]                                     TrackKeys

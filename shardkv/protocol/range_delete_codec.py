@@ -1,9 +1,9 @@
 """Encoding of command formats 6 and 7, which range deletes use, and of the result of one step.
 
-    [6, 13]                                                           Raise, to level 6
+    [6, 13]                                                           RaiseFeatureLevel to 6
     [6, 42, shard, session, seq, floor, prefix, start, end or nil,
             keys_max]                                                 DeleteRange
-    [7, 13]                                                           Raise, to level 7
+    [7, 13]                                                           RaiseFeatureLevel to 7
     [7, 42, the same fields]                                          DeleteRange that defers rows
 
 A Chunk uses format 6 or 7 if its source group is at that feature level.

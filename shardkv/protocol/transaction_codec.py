@@ -1,6 +1,6 @@
 """Encoding of command format 2: transactions within one group, and feature level changes.
 
-    [2, 13]                                                              Raise, to level 2
+    [2, 13]                                                              RaiseFeatureLevel to 2
     [2, 31, home, session, seq, floor, [part, ...], [], nil]             Commit
     part    [shard, [[kind, key, operand], ...], [write, ...]]
     write   [1 put | 2 append | 3 delete, key, value, if_version or nil, nil]

@@ -1,7 +1,7 @@
 """Encoding of the TTL commands of format 3.
 
-    [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]        At
-    [3, 36, shard, time, wall clock or 0, keys to examine, [key, ...]]        Expire
+    [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]        WithShardTimes
+    [3, 36, shard, time, wall clock or 0, keys to examine, [key, ...]]        ExpireKeys
     [3, 37, shard, [[key, version], ...]]                                     RenewTtls (renewal)
     [3, 37, shard, [[key, version], ...], [ttl or nil, ...],
             session, seq, floor]                                              RenewTtls (new TTLs)

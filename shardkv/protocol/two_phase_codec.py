@@ -1,16 +1,16 @@
 """Encoding of the two-phase commit commands of format 3, for cross-group transactions.
 
-    [3, 13]                                                              Raise, to level 3
+    [3, 13]                                                              RaiseFeatureLevel to 3
     [3, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes]     Prepare
     [3, 31, home, session, seq, floor, [part, ...], [other shard, ...],
             idempotency key or nil]                                      Commit
     [3, 32, shard, [home, session, seq], whether it committed]           Finish
-    [3, 33, home, session, seq, floor]                                   Settle
-    [3, 34, home, [[home, session, seq], ...]]                           Forget
+    [3, 33, home, session, seq, floor]                                   ResolveOutcome
+    [3, 34, home, [[home, session, seq], ...]]                           ForgetOutcomes
     [3, 24, ...]                               Chunk, as in format 1, with rows that need level 3
 
-Prepare, Commit, Raise and Chunk use format 4 if one of their TTLs requires it or their rows need
-feature level 4.
+Prepare, Commit, RaiseFeatureLevel and Chunk use format 4 if one of their TTLs requires it or their
+rows need feature level 4.
 
 Format 6 adds large transactions, whose pieces each obey the limits of any other `Prepare`:
 
@@ -161,7 +161,7 @@ def _check_floor(settle: ResolveOutcome) -> None:
 
 def _check_home_shard(forget: ForgetOutcomes) -> None:
     if any(each.home != forget.shard for each in forget.ids):
-        raise BadCommand("Forget must list only transactions whose home is this shard")
+        raise BadCommand("ForgetOutcomes must list only transactions whose home is this shard")
 
 
 _transaction_id: Final = array(TransactionId, shard_id, session_id, uint("seq", 1))

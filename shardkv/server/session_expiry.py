@@ -23,7 +23,7 @@ from shardkv.limits import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
-    PASS_TIME_MS_MAX,
+    AGE_STEP_MS_MAX,
     AdvanceShardAge,
     Command,
     ExpireSessions,
@@ -33,7 +33,7 @@ from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
 from shardkv.server.idle_sessions import SessionPosition
 from shardkv.server.leader_task import LeaderTask
-from shardkv.statemachine.idempotency import PASS_TIME_SECONDS, IdempotencyStats
+from shardkv.statemachine.idempotency import AGE_STEP_SECONDS, IdempotencyStats
 from shardkv.types import Answer, Code, SessionId
 
 log = logging.getLogger("shardkv.sessions")
@@ -136,7 +136,7 @@ class LeaderExpiryState:
             self._age_recorded_at.pop(shard, None)
             return commands
         elapsed = now - self._age_recorded_at.setdefault(shard, now)
-        if elapsed >= PASS_TIME_SECONDS or (
+        if elapsed >= AGE_STEP_SECONDS or (
             stats.records and machine.has_expired_records(rows, shard, stats.age)
         ):
             # Count each interval at most once, even if the proposal is lost.
@@ -253,7 +253,7 @@ def _expire_commands(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> l
 
 
 def _elapsed_ms(seconds: float) -> int:
-    return min(int(seconds * 1000), PASS_TIME_MS_MAX)
+    return min(int(seconds * 1000), AGE_STEP_MS_MAX)
 
 
 def idle_sessions(

@@ -35,14 +35,14 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raft.ports import Reader, Rows
-from shardkv.protocol.commands import PASS_TIME_MS_MAX, TOKEN_BYTES, IdempotencyKey
+from shardkv.protocol.commands import AGE_STEP_MS_MAX, TOKEN_BYTES, IdempotencyKey
 
-PASS_TIME_SECONDS: Final = 50.0
+AGE_STEP_SECONDS: Final = 50.0
 """The leader proposes `AdvanceShardAge` after this many seconds, about once a minute.
 
 Time that has accumulated since the last proposal is lost when the leader changes.
 """
-RETENTION_MS: Final = 24 * 3600 * 1000 + PASS_TIME_MS_MAX
+RETENTION_MS: Final = 24 * 3600 * 1000 + AGE_STEP_MS_MAX
 """Retention: 24 hours plus one `AdvanceShardAge`, since a record may be written just before one."""
 IDEMPOTENCY_KEYS_MAX: Final = 100_000
 """Maximum number of idempotency keys per shard, about 12 MB if each is for a single write.
@@ -61,7 +61,7 @@ _CREATED: Final = Struct(">Q")
 _STATS: Final = Struct(">BQQ")
 _EXPIRED_PER_INSERT: Final = 2
 """Expired records deleted per new record. More than one, so that cleanup outpaces insertion."""
-EXPIRED_PER_PASS_TIME: Final = 1024
+EXPIRED_PER_AGE_STEP: Final = 1024
 """Expired records deleted per `AdvanceShardAge`. The leader proposes another while more remain."""
 
 
@@ -148,7 +148,7 @@ class IdempotencyTable:
     def advance_age(self, ms: int) -> None:
         """Advance the shard's age by `ms`, and delete some of the records that have expired."""
         self._age += ms
-        self._delete_expired(EXPIRED_PER_PASS_TIME)
+        self._delete_expired(EXPIRED_PER_AGE_STEP)
         self._save_stats()
 
     def _delete_expired(self, limit: int) -> None:

@@ -337,7 +337,7 @@ class StoreMachine(OwnedShards):
             case ExpireSessions():
                 return self._expire_sessions(held, command, rows)
             case AdvanceShardAge():
-                return self._pass_time(held, command, rows)
+                return self._advance_age(held, command, rows)
             case Chunk():
                 return self._stage_chunk(held, command, rows)
             case Install():
@@ -538,7 +538,7 @@ class StoreMachine(OwnedShards):
                 dropped += 1
         return Answer(Code.OK, (dropped,))
 
-    def _pass_time(self, held: HeldShard, command: AdvanceShardAge, rows: Rows) -> Answer:
+    def _advance_age(self, held: HeldShard, command: AdvanceShardAge, rows: Rows) -> Answer:
         """Advance the shard's age, unless the shard is frozen (S4)."""
         if not held.serves:
             return self.not_served(held)

@@ -5,7 +5,7 @@ commands drive expiry: `WithShardTimes` wraps a command that sets or renews TTLs
 current time, `ExpireKeys` deletes the keys that are due, and `RenewTtls` renews or changes TTLs.
 
 The clock of a shard that is not served here is never updated, because it migrates with the other
-rows and must not change after the freeze (S4). An `WithShardTimes` that is applied after the freeze
+rows and must not change after the freeze (S4). A `WithShardTimes` that is applied after the freeze
 therefore leaves the clock alone, and the wrapped command is rejected by its own ownership check.
 """
 
@@ -45,7 +45,7 @@ TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
 def apply_times(
     machine: OwnedShards, at: WithShardTimes, rows: Rows, decode: Callable[[bytes], Command]
 ) -> TimedCommand | Answer:
-    """Set the shard clocks to the times that the leader put into an `WithShardTimes` command.
+    """Set the shard clocks to the times that the leader put into a `WithShardTimes` command.
 
     Args:
         decode: The decoder for the wrapped command.

@@ -205,7 +205,7 @@ def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
         n3.drive.wipe("log")
         n3.power_up()
         await asyncio.sleep(0.1)
-        refused = [scenario for scenario in world.oracle.violations if "DataUnusable" in scenario]
+        refused = [text for text in world.oracle.violations if "DataUnusable" in text]
         assert len(refused) == 1, "the promise file must reveal the data loss"
         world.oracle.violations.remove(refused[0])
 

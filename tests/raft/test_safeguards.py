@@ -720,7 +720,7 @@ async def a_damaged_entry(world: ChaosWorld) -> None:
 
     victim.power_up()
     await asyncio.sleep(1)
-    refused = [scenario for scenario in world.oracle.violations if "DataUnusable" in scenario]
+    refused = [text for text in world.oracle.violations if "DataUnusable" in text]
     world.oracle.violations = [s for s in world.oracle.violations if s not in refused]
     world.oracle.must(bool(refused), "R18", "a damaged entry was loaded")
 

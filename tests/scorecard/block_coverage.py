@@ -72,8 +72,8 @@ def reached() -> Known:
     runs: dict[str, list[str]] = defaultdict(list)
     for file in TESTS.iterdir():
         for line in file.read_text().splitlines():
-            results = TrialResult(*json.loads(line))
-            seconds[results.test] = results.seconds
-            for key in results.told if results.passed else ():
-                runs[key].append(results.test)
+            result = TrialResult(*json.loads(line))
+            seconds[result.test] = result.seconds
+            for key in result.told if result.passed else ():
+                runs[key].append(result.test)
     return Known(seconds, runs)

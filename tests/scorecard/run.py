@@ -153,15 +153,15 @@ def wrong_canary() -> Line:
 def harmless_canary() -> Line:
     """The same code under other names: no run may fail."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in consensus.TABLE}
-    run_row, failed = 0, []
+    runs, failed = 0, []
     for guard in kinds.values():
         for trial in _some(chaos(guard)(), 2):
-            run_row += 1
+            runs += 1
             error = _broken(rename_a_local, trial)
             failed += [f"{trial.name}: {error}"] if error is not None else []
     told = f"failed: {failed[0]}" if failed else "no run failed, as expected"
     return Line(
-        "canary", "a local variable is renamed; no run may fail", run_row,
+        "canary", "a local variable is renamed; no run may fail", runs,
         f"{told}; caught by nothing" if not failed else told, not failed,
     )  # fmt: skip
 

@@ -177,7 +177,7 @@ def an_old_log_is_put_back() -> None:
         victim.drive.roll_back("log", image)
         victim.power_up()
         await asyncio.sleep(0.5)
-        refused = [scenario for scenario in world.oracle.violations if "DataUnusable" in scenario]
+        refused = [text for text in world.oracle.violations if "DataUnusable" in text]
         world.oracle.violations = [s for s in world.oracle.violations if s not in refused]
         world.oracle.must(bool(refused), "R18", "a log without what was acknowledged was taken")
         world.oracle.check()

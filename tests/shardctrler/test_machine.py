@@ -471,9 +471,8 @@ def test_user_table_persists_and_its_version_never_decreases(controller: Control
 
     assert controller.restarted().access == Access(first, b"one")
     assert controller.ask(SetAccess(0, b"two")) == CommandResult(Code.ACCESS_CHANGED, (first,))
-    controller.ask(
-        RestoreConfig(controller.machine.view)
-    )  # as `ctl recover` does: entries may be lost
+    # As `ctl recover` does: entries may be lost.
+    controller.ask(RestoreConfig(controller.machine.view))
     assert controller.ask(SetAccess(first, b"two")).details[0] > first + VERSIONS_SKIPPED
 
 

@@ -39,7 +39,7 @@ def tenths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.5)
     monkeypatch.setattr(idempotency, "RETENTION_MS", 240_000)
     monkeypatch.setattr(session_expiry, "SURVEY_SECONDS", 6.0)
-    monkeypatch.setattr(session_expiry, "PASS_TIME_SECONDS", 5.0)
+    monkeypatch.setattr(session_expiry, "AGE_STEP_SECONDS", 5.0)
     monkeypatch.setattr(session_expiry, "SESSION_IDLE_SECONDS", 180.0)
 
 

@@ -75,9 +75,8 @@ class Delivery(Pending):
         state = _parse_base(answer)
         if state.position or self.base is None:
             return state
-        return BaseVersion(
-            Version(0), self.base.position
-        )  # A plain delete removed the base's version.
+        # A plain delete removed the base's version.
+        return BaseVersion(Version(0), self.base.position)
 
     @property
     def dedup_id(self) -> tuple[SessionId, int]:

@@ -167,7 +167,7 @@ class Cache:
         if self._watch_task is not None:
             await self._watch_task
 
-    # Internal methods for `BlockingCache`
+    # Internal methods for `blocking_cache.Cache`
 
     def name_of(self, key: bytes | str) -> bytes:
         name = encode_key(key)

@@ -836,9 +836,8 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
     with_clerk(scenario, store)
 
 
-def test_renewal_limits_concurrent_shard_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_limits_concurrent_shard_requests() -> None:
     """With long keys, sending all chunks at once would exceed the limit of bytes in flight."""
-    monkeypatch.setattr("shardkv.client.clerk.RENEW_KEYS_MAX", 1)
 
     async def scenario(_: FakeStore, clerk: Clerk) -> None:
         under_way, most, times = 0, 0, set[bool]()

@@ -115,7 +115,7 @@ LOCKED_Z = prepare(put(b"z"), session=SETUP, seq=3)
 PIECES = (prepare(put(b"a"), is_piece=True), prepare(delete(b"z"), seq=2, is_piece=True))
 OLD_RECORD = (
     single(put(b"a"), ONCE, session=SETUP, seq=2),
-    *[c.AdvanceShardAge(S0, c.PASS_TIME_MS_MAX)] * (RETENTION_MS // c.PASS_TIME_MS_MAX - 1),
+    *[c.AdvanceShardAge(S0, c.AGE_STEP_MS_MAX)] * (RETENTION_MS // c.AGE_STEP_MS_MAX - 1),
 )
 """An idempotency record that the next `AdvanceShardAge` expires."""
 
@@ -357,7 +357,7 @@ CASES = {
     ),
     "AdvanceShardAge": Case(c.AdvanceShardAge(S0, 5000)),
     "AdvanceShardAge: expires a record": Case(
-        c.AdvanceShardAge(S0, c.PASS_TIME_MS_MAX), OLD_RECORD, is_large=True
+        c.AdvanceShardAge(S0, c.AGE_STEP_MS_MAX), OLD_RECORD, is_large=True
     ),
 }
 

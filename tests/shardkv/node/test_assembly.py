@@ -347,7 +347,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
 ) -> None:
     """A day lasts 2,000 s here. A leader change loses less than one interval of measured time."""
     monkeypatch.setattr(idempotency, "RETENTION_MS", 2_000_000)
-    monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.PASS_TIME_MS_MAX)
+    monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.AGE_STEP_MS_MAX)
 
     async def scenario(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
@@ -363,11 +363,10 @@ def test_idempotency_keys_expire_by_leader_measured_time(
         shard = SlotRouting(4)(b"k")
         name = commands.IdempotencyKey(b"n" * commands.TOKEN_BYTES)
         assert await clerk.append(b"k", b"x", once=name) == 1
-        await asyncio.sleep(idempotency.PASS_TIME_SECONDS * 2 + SURVEY_SECONDS * 2)
+        await asyncio.sleep(idempotency.AGE_STEP_SECONDS * 2 + SURVEY_SECONDS * 2)
         age, known = names()
         assert (
-            known == 1
-            and 0 < age <= (idempotency.PASS_TIME_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
+            known == 1 and 0 < age <= (idempotency.AGE_STEP_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
         )
         assert await clerk.append(b"k", b"x", once=name) == 1, "the retry is deduplicated"
 
@@ -375,7 +374,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
 
         assert names()[1] == 0
         grown = names()[0]
-        await asyncio.sleep(idempotency.PASS_TIME_SECONDS * 3)
+        await asyncio.sleep(idempotency.AGE_STEP_SECONDS * 3)
         assert names() == (grown, 0), "a shard without idempotency keys needs no log entries"
         assert await clerk.append(b"k", b"x", once=name) == 2
 

@@ -22,7 +22,7 @@ from shardkv.errors import (
 )
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import (
-    PASS_TIME_MS_MAX,
+    AGE_STEP_MS_MAX,
     ROWS_DONE,
     AdvanceShardAge,
     Batch,
@@ -72,7 +72,7 @@ COMMANDS: list[Command] = [
     ),
     OpenSession(S3),
     ExpireSessions(S0, ((SessionId(1), 0), (SessionId(9), 70))),
-    AdvanceShardAge(S3, PASS_TIME_MS_MAX),
+    AdvanceShardAge(S3, AGE_STEP_MS_MAX),
     Configure(b"anything"),
     Chunk(S3, ConfigNumber(4), CopyId(17), b"", b"dk2", ((b"dk1", b"r1"),)),
     Chunk(S3, ConfigNumber(4), CopyId(17), b"dk2", ROWS_DONE, ()),
@@ -186,7 +186,7 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param([1, 11, 0, []], BadCommand, id="no session to expire"),
         pytest.param([1, 11, 0, [[1, 0]] * 1025], BadCommand, id="1,025 sessions to expire"),
         pytest.param([1, 12, 0, -1], BadCommand, id="time that goes back"),
-        pytest.param([1, 12, 0, PASS_TIME_MS_MAX + 1], BadCommand, id="too much time at once"),
+        pytest.param([1, 12, 0, AGE_STEP_MS_MAX + 1], BadCommand, id="too much time at once"),
         pytest.param([1, 12, 0, 1.5], BadCommand, id="time in parts"),
         pytest.param([1, 11, 0, [[1]]], BadCommand, id="a session without its figure"),
         pytest.param([1, 20, "config"], BadCommand, id="a configuration that is text"),

@@ -33,7 +33,7 @@ def test_ttl_command_round_trips(command: TtlCommand) -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        pytest.param([3, 35, [[1, 5]], 0], id="an At without its command"),
+        pytest.param([3, 35, [[1, 5]], 0], id="WithShardTimes without its command"),
         pytest.param([3, 35, [[1]], 0, b"c"], id="a shard without its time"),
         pytest.param([3, 35, [[SLOTS, 5]], 0, b"c"], id="no such shard"),
         pytest.param([3, 35, [[1, 5]], 0, "c"], id="a command that is text"),

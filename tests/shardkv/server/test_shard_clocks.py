@@ -184,9 +184,9 @@ class World:
             self.move()
 
 
-def simulate_clocks(
+def simulate_clocks(  # type: ignore[no-untyped-def]
     seed: int, make: Callable[[SteadyClock], ShardClocks] = ShardClocks, mistake: str = ""
-):  # type: ignore[no-untyped-def]
+):
     world = World(seed, make, mistake)
     world.run([300, 2000][seed % 2])
     return world

@@ -13,7 +13,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.errors import BadCommand
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import (
-    PASS_TIME_MS_MAX,
+    AGE_STEP_MS_MAX,
     TOKEN_BYTES,
     AdvanceShardAge,
     Freeze,
@@ -22,7 +22,7 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
 )
-from shardkv.statemachine.idempotency import EXPIRED_PER_PASS_TIME, RETENTION_MS
+from shardkv.statemachine.idempotency import EXPIRED_PER_AGE_STEP, RETENTION_MS
 from shardkv.types import DONE, Answer, Code
 from tests.support.stores import S0, Group, append, configures, ok, put, row
 
@@ -35,8 +35,8 @@ def named(command: Mutation, name: int | bytes) -> Mutation:
 def pass_time(group: Group, ms: int) -> None:
     """Advance the shard's clock as a leader does, by at most an hour per command."""
     while ms:
-        assert group.apply(AdvanceShardAge(S0, min(ms, PASS_TIME_MS_MAX))) == DONE
-        ms -= min(ms, PASS_TIME_MS_MAX)
+        assert group.apply(AdvanceShardAge(S0, min(ms, AGE_STEP_MS_MAX))) == DONE
+        ms -= min(ms, AGE_STEP_MS_MAX)
 
 
 def names(group: Group) -> tuple[int, int]:
@@ -151,7 +151,7 @@ def test_expiry_spares_a_record_that_is_a_millisecond_younger() -> None:
 def test_expired_idempotency_keys_are_ignored_and_deleted_in_batches() -> None:
     group = serving()
     session = group.open()
-    count = EXPIRED_PER_PASS_TIME + 300
+    count = EXPIRED_PER_AGE_STEP + 300
     for name in range(count):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
     pass_time(group, RETENTION_MS)
@@ -191,10 +191,10 @@ def test_expiry_scan_skips_already_deleted_records(
     for name in range(20, 40):
         group.apply(named(put(session, name + 1, b"k", b"v", floor=name + 1), name))
     assert begins == [], "no record has expired since"
-    pass_time(group, PASS_TIME_MS_MAX)
+    pass_time(group, AGE_STEP_MS_MAX)
     assert len(begins) == 1 and begins[0] > prefix + bytes(8)
     group.restart()
-    pass_time(group, PASS_TIME_MS_MAX)
+    pass_time(group, AGE_STEP_MS_MAX)
     assert begins[-1] == prefix, "after a restart, the scan starts from the beginning"
 
 

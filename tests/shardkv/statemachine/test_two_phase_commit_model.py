@@ -274,9 +274,8 @@ class Bank(Shop):
         level = self.groups[gid].committed.machine.level
         needed = max([c.level for c in commands if isinstance(c, Chunk)], default=0)
         if needed > level and (self.calm or self.rng.random() < 0.8):
-            super().commit(
-                gid, (RaiseFeatureLevel(needed),)
-            )  # as a leader does before it stages the chunks
+            # A leader does this before it stages the chunks.
+            super().commit(gid, (RaiseFeatureLevel(needed),))
         super().commit(gid, commands)
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:

@@ -456,7 +456,7 @@ def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) ->
         "one group",
         "settled against",
         "died",
-        "Done",
+        "TxnResult",
         "elsewhere",
     }
     assert reached | {"CheckFailed", "OutcomeUnknown", "Unavailable"} <= set(saw)
