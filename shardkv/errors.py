@@ -53,7 +53,7 @@ ShardKVError
 ```
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -700,28 +700,20 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
     `types.Code` documents the `facts` of each code.
     """
     code, facts = answer
-    if code in OF_AN_OPERATION and len(facts) > 1:
-        fact, operation, *_ = facts
-        error = error_of(Answer(code, (fact,)), shard=shard, group=group)
-        assert error is not None
-        error.operation = operation
-        return error
     match code:
         case Code.OK:
             return None
         case Code.VERSION_MISMATCH:
-            version, *_ = facts
-            return VersionMismatch(Version(version))
+            version, *operation = facts
+            return _with_operation(VersionMismatch(Version(version)), operation)
         case Code.VALUE_TOO_LONG:
-            size, *_ = facts
-            return ValueTooLong(size)
+            size, *operation = facts
+            return _with_operation(ValueTooLong(size), operation)
         case Code.CHECK_FAILED:
             check, version, *_ = facts
             return CheckFailed(check, Version(version))
         case Code.NOT_A_NUMBER:
-            refused = NotANumber()
-            refused.operation, *_ = facts
-            return refused
+            return _with_operation(NotANumber(), facts)
         case Code.IDEMPOTENCY_KEY_REUSED:
             return IdempotencyKeyReused()
         case Code.TOO_MANY_IDEMPOTENCY_KEYS:
@@ -771,6 +763,13 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             | Code.TRANSFER_MISMATCH
         ):
             return StepRefused(code, facts)
+
+
+def _with_operation(error: ShardKVError, facts: Sequence[int]) -> ShardKVError:
+    """Record which operation of a batch or transaction was rejected, if the response says so."""
+    if facts:
+        error.operation, *_ = facts
+    return error
 
 
 # Older names, which programs may still use.

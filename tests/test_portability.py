@@ -47,7 +47,7 @@ PORTABLE = {
         ITIMER_REAL SIGALRM SIGCHLD SIGCONT SIGHUP SIGINT SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGTERM
         SIGTSTP SIGTTIN SIGTTOU SIGUSR1 SIGUSR2 SIGWINCH SIGXFSZ SIG_DFL SIG_IGN Signals
         ITIMER_PROF SIGPROF default_int_handler getitimer getsignal raise_signal set_wakeup_fd
-        setitimer signal
+        SIGVTALRM pthread_kill setitimer signal
     """,
     "fcntl": """
         F_DUPFD_CLOEXEC F_GETFL F_GETLK F_SETFL F_UNLCK F_WRLCK LOCK_EX LOCK_NB LOCK_SH LOCK_UN

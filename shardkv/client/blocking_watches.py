@@ -1,9 +1,6 @@
 """The blocking client's watches, which wrap those of `watches.py`."""
 
-from collections.abc import (
-    Iterator,
-    Sequence,
-)
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import NamedTuple

@@ -53,12 +53,7 @@ from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
-from shardkv.protocol.change_feed import (
-    ChangeFeedReply,
-    ChangeFeedRequest,
-    HistoryLost,
-    Shards,
-)
+from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, HistoryLost, Shards
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry

@@ -67,7 +67,11 @@ def _replacements() -> Iterator[tuple[object, str, object]]:
     yield random.Random, "seed", _simulated(random.Random.seed, partial(_seed, random.Random.seed))
     yield asyncio, "as_completed", _simulated(asyncio.as_completed, _as_completed)
     yield asyncio, "all_tasks", _simulated(asyncio.all_tasks, _own_tasks)
-    yield signal, "signal", _simulated(signal.signal, lambda *_: signal.SIG_DFL)  # None is sent.
+    yield (
+        signal,
+        "signal",
+        _simulated(signal.signal, lambda *_: signal.SIG_DFL),
+    )  # none is delivered
     for name in ("add_signal_handler", "remove_signal_handler"):
         yield VirtualLoop, name, lambda *_: True
     for (what, advice), places in ESCAPES.items():

@@ -185,6 +185,8 @@ class Simulation:
                 MainProcess(world, "test").context.run(test)
             except BaseException as error:  # The caller reports it.
                 world.fail(error)
+                if world.failure and not world.failure.__traceback__:  # Show where the test waited.
+                    world.failure.__traceback__ = error.__traceback__
             finally:
                 world.is_over = True
                 trace, world.trace = world.trace, Trace(loop.time)

@@ -10,11 +10,7 @@ from typing import TYPE_CHECKING
 from raft.host.background import start_background_task
 from shardkv.client.blocking import LoopCaller, blocking
 from shardkv.client.recipes import leases
-from shardkv.errors import (
-    Closed,
-    Forked,
-    InvalidArgument,
-)
+from shardkv.errors import Closed, Forked, InvalidArgument
 
 if TYPE_CHECKING:
     pass

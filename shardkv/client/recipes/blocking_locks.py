@@ -18,10 +18,7 @@ from shardkv.client.blocking import (
 )
 from shardkv.client.recipes import locks
 from shardkv.client.recipes.self_deadlock import LockBlock
-from shardkv.errors import (
-    Closed,
-    Forked,
-)
+from shardkv.errors import Closed, Forked
 
 if TYPE_CHECKING:
     from shardkv.client.recipes.blocking_files import Files

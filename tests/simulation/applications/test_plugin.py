@@ -201,6 +201,7 @@ def test_everything_that_is_patched_is_restored():
         kv.put("key", str(random.random()))
         raise KeyError
 
+    random.Random("On Python 3.15, the first string seed imports a hash function.")
     before_clock, before = [time.time], state()
 
     [(_, outcome)] = failing_seeds(lambda sim: sim.run(work), [2])

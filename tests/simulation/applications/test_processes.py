@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -353,6 +354,7 @@ def test_a_process_that_never_returns_is_named_and_stopped():
     assert "20 simulated seconds; still running: stubborn-1 after test_processes.py:" in str(
         failure
     )
+    assert "sim.run(stubborn)" in "".join(traceback.format_tb(failure.__traceback__))
 
 
 # Escapes
