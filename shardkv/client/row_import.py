@@ -266,12 +266,14 @@ class _NewCollection:
         try:
             await self._store.txn((), [Put(home, key, self._home_version), head])
         except VersionMismatch:
-            is_home_intact = (
-                await self._store._internals.read_row(home)
-            ).version == self._home_version
-            if self._if_version is None or not is_home_intact:
-                raise self._segments_deleted("garbage collection") from None
-            return False  # The gateways collect the segments, as after an interrupted import.
+            # A gateway that creates the key also collects this home, so check the key first.
+            read_row = self._store._internals.read_row
+            if self._if_version is not None and (
+                (await read_row(key)).version
+                or (await read_row(home)).version == self._home_version
+            ):
+                return False  # The gateways collect the segments, as after an interrupted import.
+            raise self._segments_deleted("garbage collection") from None
         return True
 
     def _segments_deleted(self, by: str) -> Unavailable:
