@@ -16,6 +16,7 @@ COPY raft raft
 COPY labrpc labrpc
 COPY shardctrler shardctrler
 COPY shardkv shardkv
+COPY simulator simulator
 COPY labs labs
 COPY pytest_shardkv pytest_shardkv
 # HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `tools/hatch_build.py`). The last command

@@ -6,6 +6,7 @@ would be ignored.
 
 import json
 import re
+import tomllib
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
@@ -76,7 +77,9 @@ def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
 
     assert re.search(r"HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 \S+/pip install", build)
     assert "PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt" in build
-    assert {"constraints.txt", "tools"} <= copied == in_context
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    assert {"constraints.txt", "tools", *packages} <= copied == in_context
     assert re.findall(r"apt-get install (?:--\S+ )*(.*?) \\", final) == ["libleveldb1d"]
 
 
