@@ -189,6 +189,34 @@ def test_never_reached():
     assert not reports(output)
 
 
+def test_a_store_opened_on_import_and_freezegun_are_rejected(tmp_path):
+    text = """
+import freezegun, pytest, shardkv
+
+EARLY = shardkv.open(":memory:")
+
+def test_early_client(shardkv_sim):
+    shardkv_sim.run(lambda kv: EARLY.put("key", "value"))
+
+@pytest.fixture
+def frozen():
+    with freezegun.freeze_time():
+        yield
+
+def test_frozen_clock(frozen, shardkv_sim):
+    pass
+
+def test_nothing_was_written():
+    with EARLY:
+        assert EARLY.get("key") is None
+"""
+    output = run_pytest(tmp_path, text=text)
+
+    assert "NotSimulated" in output
+    assert "shardkv_sim has its own clock; do not combine it with freezegun" in output
+    assert "1 failed, 1 passed, 1 error" in output
+
+
 def test_everything_that_is_patched_is_restored():
     def state():
         owners = [time, os, random, socket, threading, asyncio, asyncio.events, aio, sync, datetime]
