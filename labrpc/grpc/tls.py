@@ -156,7 +156,9 @@ def dial_with(
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
-async def close_channel(channel: "grpc.aio.Channel", grace: float | None = None) -> None:
+async def close_channel(
+    channel: "grpc.aio.Channel | http2.Channel", grace: float | None = None
+) -> None:
     """Close a channel after the event loop has received the last events of its canceled calls.
 
     grpcio delivers the events of all event loops through one queue. If an event arrives after its
