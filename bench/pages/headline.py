@@ -161,8 +161,10 @@ def readme(loads: Found, outages: Found) -> Section:
             cells += [span([round(rate, -1) for rate in rates], ",.0f"), span(ratios, ".1f")]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
-    paced = _by_name(loads)["delay", "put"]
-    p50, p99 = (f"{_median(paced[OURS], q) / _median(paced[ETCD], q):.1f}" for q in PERCENTILES)
+    p50, p99 = (
+        span([_median(run[OURS], q) / _median(run[ETCD], q) for run in runs["delay", "put"]], ".1f")
+        for q in PERCENTILES
+    )
     yield (
         f"At {ROWS['delay'].title}, a put takes {p50} times as long as on etcd at the median, and "
         f"{p99} times at p99. {_MORE_CORES}\n"
