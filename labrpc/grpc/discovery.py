@@ -8,7 +8,7 @@ from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import options
 from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, PEER_USES_HTTP_1, diagnose, short_reason
 from labrpc.grpc.status import call_errors
-from labrpc.grpc.tls import Tls, close_channel, dial
+from labrpc.grpc.tls import Tls, dial
 from labrpc.transport import Address
 
 _STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
@@ -42,30 +42,28 @@ async def fetch_cluster_info(
         Refused: The server is not a node or rejected the request, or a TLS problem prevents the
             connection.
     """
-    connection = dial(address, tls, options.CLIENT, calls_only=True)
-    get_status = connection.unary_unary(
-        _STATUS,
-        request_serializer=kv.StatusRequest.SerializeToString,
-        response_deserializer=kv.StatusReply.FromString,
-    )
-    try:
-        reply: kv.StatusReply = await get_status(kv.StatusRequest(), timeout=timeout)
-    except call_errors() as error:
-        code, details = error.code().name, error.details() or "no response"
-        if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-            handshake_timeout = min(timeout, HANDSHAKE_SECONDS)
-            if reason := await diagnose(address, tls, seconds=handshake_timeout):
-                raise Refused("UNAUTHENTICATED", reason) from None
-            if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
-                raise Refused("UNIMPLEMENTED", why) from None
-            kind = ConnectionDropped if _DROPPED.search(details) else Unreachable
-            raise kind(f"{address} cannot be reached: {why}") from None
-        if code == "UNIMPLEMENTED":
-            details = (
-                "the server at this address has no client service; check that this is the "
-                "node's client port"
-            )
-        raise Refused(code, details) from None
-    finally:
-        await close_channel(connection)
+    async with dial(address, tls, options.CLIENT, calls_only=True) as connection:
+        get_status = connection.unary_unary(
+            _STATUS,
+            request_serializer=kv.StatusRequest.SerializeToString,
+            response_deserializer=kv.StatusReply.FromString,
+        )
+        try:
+            reply: kv.StatusReply = await get_status(kv.StatusRequest(), timeout=timeout)
+        except call_errors() as error:
+            code, details = error.code().name, error.details() or "no response"
+            if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
+                handshake_timeout = min(timeout, HANDSHAKE_SECONDS)
+                if reason := await diagnose(address, tls, seconds=handshake_timeout):
+                    raise Refused("UNAUTHENTICATED", reason) from None
+                if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
+                    raise Refused("UNIMPLEMENTED", why) from None
+                kind = ConnectionDropped if _DROPPED.search(details) else Unreachable
+                raise kind(f"{address} cannot be reached: {why}") from None
+            if code == "UNIMPLEMENTED":
+                details = (
+                    "the server at this address has no client service; check that this is the "
+                    "node's client port"
+                )
+            raise Refused(code, details) from None
     return ClusterInfo(reply.cluster, reply.salt, reply.protected)

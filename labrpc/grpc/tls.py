@@ -12,7 +12,6 @@ names (`check_names`).
 import os
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -154,26 +153,6 @@ def dial_with(
         material.ca, material.key or None, material.certificate or None
     )
     return grpc.aio.secure_channel(address, credentials, options=options)
-
-
-async def close_channel(
-    channel: "grpc.aio.Channel | http2.Channel", grace: float | None = None
-) -> None:
-    """Close a channel after the event loop has received the last events of its canceled calls.
-
-    grpcio delivers the events of all event loops through one queue. If an event arrives after its
-    loop has closed, whichever loop runs next logs `RuntimeError: Event loop is closed`. A channel
-    that is still open is never in the `SHUTDOWN` state, so waiting for it to leave that state
-    completes at once, behind every event that is already in the queue.
-    """
-    try:
-        if not isinstance(channel, http2.Channel) and can_use_grpcio():
-            import grpc.aio
-
-            with suppress(grpc.aio.UsageError):  # An interrupted `close` has already begun.
-                await channel.wait_for_state_change(grpc.ChannelConnectivity.SHUTDOWN)
-    finally:
-        await channel.close(grace)
 
 
 def certificate_names(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:

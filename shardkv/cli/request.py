@@ -366,7 +366,9 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     if write:
         output.defer_output_errors()
     try:
-        return asyncio.run(work)
+        with asyncio.Runner() as runner:
+            runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
+            return runner.run(work)
     except KeyboardInterrupt:
         message = (
             "interrupted; the outcome is unknown: the write may have been applied or may "
@@ -375,6 +377,18 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
             else "interrupted"
         )
         raise Failure(Exit.UNKNOWN, message, "Interrupted") from None
+
+
+def _log_unless_late_grpc_event(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error in a callback, unless grpcio only failed to reach an earlier event loop.
+
+    Some commands call `run` several times. grpcio completes a canceled call in the background and
+    offers no way to wait for that. If the call's loop has closed by then, the next loop fails to
+    forward the event, which nothing awaits.
+    """
+    is_from_grpc = "PollerCompletionQueue._handle_events" in context["message"]
+    if not (is_from_grpc and str(context.get("exception")) == "Event loop is closed"):
+        loop.default_exception_handler(context)
 
 
 def run_on_store(

@@ -67,10 +67,6 @@ class Record:
                     self._channel = self._dial(record.node.transport.address, *self._arguments)
                 return self._channel.stream_stream(method)
 
-            async def wait_for_state_change(self, state: Any) -> None:
-                if self._channel is not None:
-                    await self._channel.wait_for_state_change(state)
-
             async def close(self, grace: float) -> None:
                 if self._channel is not None:
                     await self._channel.close(grace)

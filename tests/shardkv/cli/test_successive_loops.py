@@ -1,14 +1,13 @@
-"""Tests that a closed gRPC client leaves no event behind for a later event loop."""
+"""Tests for commands that run several event loops, one after the other."""
 
 import asyncio
 import sys
 
 import pytest
 
+from shardkv.cli import request
 from tests.support.processes import ROOT
 from tests.support.wire import CLUSTER, echo, run, server
-
-pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 
 # On one CPU, grpcio's polling thread usually runs only after the loop has closed. The reference to
 # each channel keeps grpcio's event queue alive between the loops, as a reference cycle would.
@@ -18,6 +17,7 @@ os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 
 import asyncio, grpc.aio
 from labrpc.grpc.transport import GrpcTransport
+from shardkv.cli.request import run
 
 channels = []
 
@@ -28,11 +28,13 @@ async def main():
     await transport.close()
 
 for _ in range(50):
-    asyncio.run(main())
+    run(main())
 """
 
 
-def test_a_program_that_runs_several_event_loops_logs_no_errors():
+@pytest.mark.slow
+@pytest.mark.retryable
+def test_late_grpc_events_print_no_traceback():
     async def scenario():
         async with server(echo=echo) as peer:
             process = await asyncio.create_subprocess_exec(
@@ -42,3 +44,16 @@ def test_a_program_that_runs_several_event_loops_logs_no_errors():
         assert (errors.decode(), process.returncode) == ("", 0)
 
     run(scenario())
+
+
+def test_errors_in_other_callbacks_are_logged(caplog):
+    closed = asyncio.new_event_loop()
+    closed.close()
+
+    async def work():
+        asyncio.get_running_loop().call_soon(closed.call_soon, print)
+        await asyncio.sleep(0)
+
+    request.run(work())
+
+    assert "RuntimeError: Event loop is closed" in caplog.text
