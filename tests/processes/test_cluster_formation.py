@@ -153,7 +153,8 @@ def readiness(url: str) -> tuple[int, list[str]]:
         with urllib.request.urlopen(url, timeout=2) as answer:
             return answer.status, json.loads(answer.read())["reasons"]
     except urllib.error.HTTPError as error:
-        return error.code, json.loads(error.read())["reasons"]
+        with error:
+            return error.code, json.loads(error.read())["reasons"]
 
 
 @pytest.mark.release

@@ -29,7 +29,8 @@ def is_ready(port: int) -> bool:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=5) as answer:
             return bool(answer.status == 200)
     except urllib.error.HTTPError as error:
-        assert error.code == 503
+        with error:
+            assert error.code == 503
         return False
 
 

@@ -62,7 +62,8 @@ def ask(url: str, files: TlsFiles, *, data: bytes | None = None) -> tuple[int, b
         with urllib.request.urlopen(request, context=context, timeout=10) as answer:
             return answer.status, answer.read()
     except urllib.error.HTTPError as error:
-        return error.code, error.read()
+        with error:
+            return error.code, error.read()
 
 
 def test_commands_and_clients_with_a_certificate_are_served(
