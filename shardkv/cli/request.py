@@ -366,9 +366,7 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     if write:
         output.defer_output_errors()
     try:
-        with asyncio.Runner() as runner:
-            runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
-            return runner.run(work)
+        return _run_in_new_loop(work)
     except KeyboardInterrupt:
         message = (
             "interrupted; the outcome is unknown: the write may have been applied or may "
@@ -377,6 +375,12 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
             else "interrupted"
         )
         raise Failure(Exit.UNKNOWN, message, "Interrupted") from None
+
+
+def _run_in_new_loop(work: Coroutine[Any, Any, R]) -> R:
+    with asyncio.Runner() as runner:
+        runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
+        return runner.run(work)
 
 
 def _log_unless_late_grpc_event(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -110,7 +110,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
         return True
 
     patch.setattr(asyncio, "to_thread", on_the_loop)  # The simulator has no threads.
-    patch.setattr(asyncio, "run", world.run)
+    patch.setattr("shardkv.cli.request._run_in_new_loop", world.run)
     patch.setattr(aio, "connected", connected)
     patch.setattr(sync, "RunningStore", lambda *_, **__: _RunningStore(world.trial))
     patch.setattr(siblings, "_accepts_hinted_writes", accepts_hinted_writes)
