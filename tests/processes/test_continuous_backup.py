@@ -13,12 +13,14 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
+import redis
 
 import shardkv
+from shardkv.backup.history import catalog
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.following import History
 from tests.support.processes import PROGRAM, Cluster, free_base_port, running, wait_for
-from tests.support.redis_gateways import program
+from tests.support.redis_gateways import gateway, is_served, program
 from tests.support.versions import RELEASE_0_5, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.retryable]
@@ -108,6 +110,27 @@ def test_every_point_is_a_prefix_of_the_writes_under_kills_moves_and_a_join(tmp_
     assert counts == sorted(counts) and counts[-1] >= before_last
     assert len(history.series) == 1
     assert verified.status == 0 and f"{len(counts)} points".encode() in verified.out
+
+
+def test_a_flush_is_not_listed_but_can_be_undone(tmp_path: Path) -> None:
+    history = History(tmp_path / "history")
+    with (
+        running(tmp_path / "cluster") as cluster,
+        gateway(cluster) as url,
+        redis.Redis.from_url(url) as client,
+        following(cluster, history.directory),
+    ):
+        wait_for(lambda: is_served(client), "the gateway to reach the cluster")
+        client.set("plain", "value")
+        client.sadd("segmented", *range(5000))
+        wait_for_point(history)
+        before = history.points[-1]
+        client.flushdb()
+        wait_for_point(history)
+
+    assert not catalog.summarize(history.target, history.series[0]).deletes
+    assert {b"plain", b"segmented"} <= asyncio.run(history.extract(before)).keys()
+    assert not asyncio.run(history.extract(history.points[-1]))
 
 
 def test_a_prefix_delete_is_found_and_undone(cluster: Cluster, tmp_path: Path) -> None:
