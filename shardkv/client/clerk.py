@@ -1,4 +1,4 @@
-"""The clerk: the asyncio client for the whole store.
+"""The asyncio client for the whole store: `shardkv.aio.Store`, which the code calls the clerk.
 
 This module contains the public methods, which only validate their arguments and delegate:
 
@@ -107,7 +107,7 @@ if TYPE_CHECKING:
     from shardkv.client.watches import Watch
     from shardkv.interchange.rows import ExportResult, ImportResult
 
-__all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller"]
+__all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller", "Store"]
 
 
 Key = TypeVar("Key", bound=bytes | str)
@@ -123,12 +123,11 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 
 
-class Clerk(metaclass=WithMovedMembers):
+class Store(metaclass=WithMovedMembers):
     """An asyncio client for an embedded store or a cluster.
 
-    `shardkv.aio.open` and `shardkv.aio.connect` return this class, which is exported as
-    `shardkv.aio.Store`. It supports concurrent operations from any number of tasks, but only on the
-    event loop on which it was opened.
+    `shardkv.aio.open` and `shardkv.aio.connect` return this class. It supports concurrent
+    operations from any number of tasks, but only on the event loop on which it was opened.
 
     Keys and values are bytes, and strings are encoded as UTF-8. A key has 1 to 4,096 bytes and a
     value at most 1 MiB; use `files` for larger data. Timeouts are in seconds and default to the
@@ -1548,6 +1547,10 @@ async def for_each_key(
             elif failure is None:
                 failure = answer
     return done, failure
+
+
+Clerk = Store
+"""The name that shardkv's own code uses, to distinguish this class from the blocking `Store`."""
 
 
 def _write_concurrency(values: Iterable[object]) -> int:

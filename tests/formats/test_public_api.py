@@ -80,7 +80,6 @@ def test_type_checkers_see_the_asyncio_classes_that_programs_get() -> None:
 
 
 def test_classes_print_under_their_documented_names() -> None:
-    """`aio.Store` is the exception: the code and the labs call the client a clerk."""
     older = shardkv.__all__[shardkv.__all__.index("Living") :]
     renamed = {
         name: value.__name__
@@ -89,7 +88,7 @@ def test_classes_print_under_their_documented_names() -> None:
         if value.__name__ != own
     }
 
-    assert renamed == {"shardkv.aio.Store": "Clerk"}
+    assert not renamed
 
 
 @pytest.mark.parametrize(("name", "code"), RELEASED_CODES.items())

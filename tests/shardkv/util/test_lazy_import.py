@@ -63,7 +63,7 @@ assert type(pickle.loads(pickle.dumps(shardkv.Closed()))) is shardkv.Closed
 print(shardkv.client.clerk.Clerk.__name__, shardkv.aio.connect.__name__)
 """
 
-    assert output_of(program) == "Clerk connect\n"
+    assert output_of(program) == "Store connect\n"
 
 
 @pytest.mark.parametrize("name", ["Connect", "__main__", "Put Row", ""])
