@@ -73,10 +73,24 @@ def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(1, 7)))
-def test_invariants_hold_with_leases_under_faults(seed: int) -> None:
+def test_invariants_hold_with_leases_under_faults(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read_leases, "ENABLED_RATE", 1.0)
+
     outcome, _ = play(seed, SHORT)
 
     assert outcome.probes["read confirmed by a lease"] > 0
+
+
+@pytest.mark.release
+def test_invariants_hold_when_only_some_nodes_use_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a single run, every leader may happen to have leases disabled."""
+    monkeypatch.setattr(read_leases, "ENABLED_RATE", 0.6)
+
+    outcomes = [play(seed, SHORT)[0] for seed in range(1, 7)]
+
+    assert any(outcome.probes["read confirmed by a lease"] for outcome in outcomes)
 
 
 @pytest.mark.release
