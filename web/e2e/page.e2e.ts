@@ -400,7 +400,8 @@ describe('an operator', () => {
     await shot(page, 'move-under-way')
     await page.locator('.past').getByText(`Shard ${shard}`).waitFor()
     const steps = await page.evaluate(() => (window as unknown as { steps: string[] }).steps)
-    expect(steps).toContain('Copying')
+    // The page samples the cluster, so it can miss any single step. `moves.test.ts` checks each one.
+    expect(steps.filter((step) => step === 'Copying' || step === 'Catch-up')).not.toEqual([])
     const order = ['Assigned', 'Copying', 'Catch-up', 'Frozen', 'Serving']
     expect(steps).toEqual(order.filter((step) => steps.includes(step)))
     await page.getByRole('option', { name: `Shard ${shard}, group ${to}` }).waitFor()
