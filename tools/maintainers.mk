@@ -16,7 +16,7 @@ RETRY := -p tests.support.retries --last-failed --last-failed-no-failures none
 test-again: $(DEV_STAMP)  ## retry the process and socket tests that failed in the last run
 	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
-release-check:  ## run every suite (about three hours) and print a summary
+release-check:  ## run every suite (almost four hours) and print a summary
 	CI=true .ci/run all
 
 RELEASE_TESTS := $(LIMIT) $(RELEASE_SECONDS_MAX) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \
