@@ -98,7 +98,7 @@ def _limits() -> list[str]:
         f"{limits.LINGER_SECONDS:g} s",
         "Idle connection": f"Closed after {limits.KEEP_ALIVE_SECONDS} s, or after "
         f"{limits.EVICTABLE_AFTER_SECONDS} s if a new connection needs its slot",
-        "Connections per node": f"{limits.CONNECTIONS_MAX}",
+        "Connections per node": f"{limits.CONNECTIONS_MAX}, or fewer with a low open file limit",
         "Total size of bodies being read concurrently": f"{limits.BODIES_BYTES_MAX} bytes",
         "Clients of `/events`": f"{limits.STREAMS_MAX}",
         "Key watches and long polls (`wait`)": f"{limits.STREAMS_MAX}",

@@ -6,5 +6,9 @@ scrape_configs:
     # If the cluster requires authentication, create a user without access to any key by running
     # `shardkv user add prometheus --token prometheus.token`, and uncomment the next line.
     # authorization: {credentials_file: prometheus.token}
+    # The token file has mode 600, so it must belong to the user that runs Prometheus.
+    # If the nodes use TLS, uncomment these lines. Without authentication, add cert_file and key_file.
+    # scheme: https
+    # tls_config: {ca_file: ca.crt}
     static_configs:
       - targets: ["127.0.0.1:7402", "127.0.0.1:7412", "127.0.0.1:7422"]
