@@ -205,6 +205,38 @@ class TransactionPending(Pending):
         )
 
 
+class ChunkPending(TransactionPending):
+    """Independent puts that share a command only to save work (`shardkv/client/bulk.py`).
+
+    A chunk never waits for a lock, a shard or a feature level, and never takes part in two-phase
+    commit. It fails with a definite error instead, and its caller sends the puts separately.
+
+    Args:
+        parts: The validated puts of each shard, in descending order of shard.
+        length: The total size of their keys and values.
+    """
+
+    __slots__ = ()
+
+    def __init__(
+        self, future: "asyncio.Future[Any]", parts: Sequence[Participant], length: int
+    ) -> None:
+        super().__init__(future, (), tuple([put for part in parts for put in part.writes]), length)
+        self.parts = tuple([ShardPart(part, (), ()) for part in parts])
+
+    def locate_shard(self, routing: Routing) -> ShardId:
+        return self.parts[0].part.shard
+
+    def parse_result(self, answer: Answer) -> TxnResult:
+        return TxnResult(answer.facts, ())
+
+    def is_split_by(self, code: Code) -> bool:
+        """Return whether a rejection would delay puts that could succeed on their own."""
+        if code in (Code.WRONG_GROUP, Code.NOT_READY):  # These concern only the home shard.
+            return len(self.parts) > 1 and not self.maybe_applied
+        return code in (Code.LOCKED, Code.SHARD_NOT_LOCAL, Code.FEATURE_LEVEL_TOO_LOW)
+
+
 class ControlPending(Pending):
     """A command that already has an ID or needs none, and is retried with identical bytes.
 
