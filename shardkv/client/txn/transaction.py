@@ -51,7 +51,7 @@ from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
-from shardkv.types import Answer, Append, Code, Delete, Put
+from shardkv.types import LOCKED, Answer, Append, Code, Delete, Put
 
 T = TypeVar("T")
 
@@ -230,11 +230,11 @@ class ChunkPending(TransactionPending):
     def parse_result(self, answer: Answer) -> TxnResult:
         return TxnResult(answer.facts, ())
 
-    def is_split_by(self, code: Code) -> bool:
+    def is_split_by(self, answer: Answer) -> bool:
         """Return whether a rejection would delay puts that could succeed on their own."""
-        if code in (Code.WRONG_GROUP, Code.NOT_READY):  # These concern only the home shard.
+        if answer.code in (Code.WRONG_GROUP, Code.NOT_READY):  # These concern only the home shard.
             return len(self.parts) > 1 and not self.maybe_applied
-        return code in (Code.LOCKED, Code.SHARD_NOT_LOCAL, Code.FEATURE_LEVEL_TOO_LOW)
+        return answer == LOCKED or answer.code in (Code.SHARD_NOT_LOCAL, Code.FEATURE_LEVEL_TOO_LOW)
 
 
 class ControlPending(Pending):
