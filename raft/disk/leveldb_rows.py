@@ -97,19 +97,19 @@ def read_head(
 ) -> RangeHead:
     """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
     rows: list[tuple[bytes, bytes]] = []
-    size = 0
-    valid, item = raw.valid, raw.item
+    size, is_complete = 0, True
     raw.seek(lo)
-    while valid():
-        key, value = item()
+    while raw.valid():
+        key, value = raw.item()
         if key >= hi:
             break
         rows.append((key[skip:], value))
         size += len(value)
         if len(rows) >= rows_max or size >= bytes_max:
-            return RangeHead(rows, False, size)
+            is_complete = False
+            break
         raw.next()
-    return RangeHead(rows, True, size)
+    return tuple.__new__(RangeHead, (rows, is_complete, size))  # The constructor is slower.
 
 
 def _scan_backward(

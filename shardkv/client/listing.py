@@ -21,9 +21,9 @@ A listing buffers about 4 MiB of rows, or one page per group if that is more.
 import asyncio
 import hashlib
 import math
-from collections import deque
+from bisect import bisect
 from collections.abc import AsyncIterator, Sequence
-from heapq import heappop, heappush
+from operator import itemgetter
 from typing import ClassVar, Final, NamedTuple
 
 import msgpack
@@ -60,6 +60,7 @@ from shardkv.protocol.lists import (
     ShardPage,
     decode_list_reply,
     encode_list,
+    named_tuples,
 )
 from shardkv.protocol.ranges import LIST_RANGE, Bounds, Descending, RangeFrame, encode_range
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
@@ -294,17 +295,13 @@ class PageFetcher:
         bytes_max: int,
     ) -> ListFrame:
         session = self._options.session
-        if session is None:
-            new = tuple.__new__  # One is made per shard, and the constructor is 3 times slower.
-            starts = [new(ShardCursor, (shard, after, NO_MARK)) for shard, after in cursors.items()]
-        else:
-            starts = [
-                ShardCursor(shard, after, session.mark(shard)) for shard, after in cursors.items()
-            ]
+        starts = [
+            (s, key, NO_MARK if session is None else session.mark(s)) for s, key in cursors.items()
+        ]
         stale, age_ms_max = self._options.reading.is_stale, self._options.reading.age_ms_max
         return ListFrame(
             gid, view.config.number, stale, age_ms_max, self._options.prefix, self._options.values,
-            rows_max, bytes_max, tuple(starts),
+            rows_max, bytes_max, named_tuples(ShardCursor, starts),
         )  # fmt: skip
 
     def _on_reply(
@@ -318,13 +315,15 @@ class PageFetcher:
         actions: list[RetryAction] = []
         member_failed = False
         furthest = min if self.bounds.reverse else max
+        is_redirected = bool(self._route.redirects)
         for shard, part in zip(cursors, reply.parts, strict=True):
             if isinstance(part, ShardPage):
                 found.append(shard)
                 if part.more:  # This shard's cursor may already be beyond the other shards'.
                     cursor = cursors[shard]
                     next_cursors[shard] = through if cursor is None else furthest(through, cursor)
-                self._route.redirects.reset_hops(shard)
+                if is_redirected:
+                    self._route.redirects.reset_hops(shard)
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
             elif isinstance(part, ReadRejection):
@@ -336,7 +335,7 @@ class PageFetcher:
                 actions.append(self._route.follow_redirect(view, gid, shard, part))
         if member_failed or self._any_replica:  # Use the next replica.
             self._route.rotate_member(gid)
-        run = SortedRun(deque(reply.rows), found, next_cursors)
+        run = SortedRun(list(reply.rows), found, next_cursors)
         for action in (RetryAction.REFRESH, RetryAction.RETRY_NOW):
             if action in actions:
                 return run, action
@@ -364,13 +363,13 @@ class SortedRun:
     __slots__ = ("cursors", "low_watermark", "rows", "shards")
 
     def __init__(
-        self, rows: deque[ListEntry], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
+        self, rows: list[ListEntry], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
     ) -> None:
         self.rows, self.shards, self.cursors = rows, shards, cursors
         self.low_watermark = len(rows) // 4
 
 
-NO_RUN: Final = SortedRun(deque(), (), {})
+NO_RUN: Final = SortedRun([], (), {})
 
 
 def rows_wanted(rows_max: int | None, shards: int, total_shards: int) -> int:
@@ -399,9 +398,7 @@ class Scan:
         self._pages = pages
         self._limit = limit
         self._to_fetch: dict[ShardId, bytes | None] = dict.fromkeys(shards, after)
-        self._runs: dict[int, SortedRun] = {}
-        self._last_run_id = 0  # ID of the latest run.
-        self._heads: list[tuple[bytes, int]] = []  # Heap of each run's next key.
+        self._runs: list[SortedRun] = []
         self._order: type[bytes] = Descending if pages.bounds.reverse else bytes
         self._last: bytes | None = None  # The latest entry, in a listing with a delimiter.
 
@@ -414,24 +411,10 @@ class Scan:
         """
         yielded = 0
         while self._limit is None or yielded < self._limit:
-            if self._to_fetch:
-                await self._fetch(None if self._limit is None else self._limit - yielded)
-            if not self._heads:
+            await self._fetch(None if self._limit is None else self._limit - yielded)
+            if not self._runs:
                 return
-            chunk: list[ListEntry] = []
-            while self._heads and not self._to_fetch:
-                if len(self._heads) == 1:  # There is nothing to merge with, so take the whole run.
-                    number = self._heads.pop()[1]
-                    chunk += self._runs[number].rows
-                    self._retire_run(number)
-                else:
-                    number = heappop(self._heads)[1]
-                    run = self._runs[number]
-                    chunk.append(run.rows.popleft())
-                    if run.rows:
-                        heappush(self._heads, (self._order(run.rows[0].key), number))
-                    else:
-                        self._retire_run(number)
+            chunk = self._take_rows()
             if self._pages.bounds.delimiter:
                 chunk = self._distinct(chunk)
             if self._limit is not None:
@@ -448,27 +431,34 @@ class Scan:
                 self._last = row.key
         return distinct
 
-    def _retire_run(self, number: int) -> None:
-        """Retire an exhausted run.
+    def _take_rows(self) -> list[ListEntry]:
+        """Merge the runs as far as the first one ends whose shards have more rows.
 
-        The next row of its shards may be the smallest overall, so it must be fetched before any
-        other row is returned.
+        The next row of those shards may be the smallest overall, so it must be fetched before any
+        later row is returned.
         """
-        self._to_fetch |= self._runs.pop(number).cursors
+        order = self._order
+        end = min([order(run.rows[-1].key) for run in self._runs if run.cursors], default=None)
+        chunk: list[ListEntry] = []
+        for run in self._runs:
+            rows = run.rows
+            count = len(rows) if end is None else bisect(rows, end, key=lambda row: order(row.key))
+            chunk += rows[:count]
+            del rows[:count]
+        if len(self._runs) > 1:
+            chunk.sort(key=itemgetter(0), reverse=self._pages.bounds.reverse)
+        return chunk
 
     async def _fetch(self, rows_max: int | None) -> None:
         """Fetch more rows for the shards that are exhausted or nearly exhausted."""
-        unfinished = len(self._to_fetch) + sum(len(run.cursors) for run in self._runs.values())
-        for run in self._runs.values():
+        unfinished = len(self._to_fetch) + sum(len(run.cursors) for run in self._runs)
+        for run in self._runs:
             if len(run.rows) <= run.low_watermark:
                 self._to_fetch |= run.cursors
                 run.cursors = {}
-        runs = await self._pages.fetch(self._to_fetch, rows_max, unfinished)
+        self._runs = [run for run in self._runs if run.rows]
+        self._runs += await self._pages.fetch(self._to_fetch, rows_max, unfinished)
         self._to_fetch = {}
-        for run in runs:
-            self._last_run_id += 1
-            self._runs[self._last_run_id] = run
-            heappush(self._heads, (self._order(run.rows[0].key), self._last_run_id))
 
 
 async def scan_visible(

@@ -21,6 +21,7 @@ from shardkv.protocol.lists import (
     ListEntry,
     ListReply,
     check_progress,
+    named_tuples,
     reply_fields,
 )
 
@@ -43,7 +44,8 @@ def encode_export_page(page: ListReply, with_ttl: Sequence[int] = ()) -> bytes:
 
 def _make_export_page(*fields: Any) -> ListReply:
     page, with_ttl = ListReply(*fields[:-1]), set(fields[-1])
-    rows = [row if at in with_ttl else PermanentRow(*row) for at, row in enumerate(page.rows)]
+    marked = named_tuples(PermanentRow, page.rows)
+    rows = [page.rows[at] if at in with_ttl else row for at, row in enumerate(marked)]
     return page._replace(rows=tuple(rows))
 
 

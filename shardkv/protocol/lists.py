@@ -28,8 +28,10 @@ scans at most 4 MiB of rows per request, so that large values do not block the e
 that was skipped for that reason is rejected with REPLY_FULL.
 """
 
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable
+from itertools import chain, repeat
+from types import NoneType
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -41,17 +43,7 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
-from shardkv.protocol.fields import (
-    array,
-    blob,
-    flag,
-    group_id,
-    integer,
-    list_of,
-    optional,
-    shard_id,
-    uint,
-)
+from shardkv.protocol.fields import array, blob, flag, group_id, integer, optional, shard_id, uint
 from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 from shardkv.protocol.reads import AGE_MS_MAX, ReadRejection, decode_refusal, encode_refusal
@@ -61,6 +53,7 @@ LIST: Final = "list"
 """The RPC method name."""
 ROW_OVERHEAD_BYTES: Final = 16
 _PART: Final = 200
+T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class ListEntry(NamedTuple):
@@ -126,31 +119,58 @@ class ListReply(NamedTuple):
     rows: tuple[ListEntry, ...] = ()
 
 
+def named_tuples(kind: type[T], rows: Iterable[Iterable[object]]) -> tuple[T, ...]:
+    """Return `kind(*row)` for each row, three times as fast. Every row must have all fields."""
+    return tuple(map(tuple.__new__, repeat(kind), rows))
+
+
 def list_fields(frame: ListFrame) -> tuple[object, ...]:
     *head, starts = frame
-    return (FORMAT, *head, [(shard, after, *mark) for shard, after, mark in starts])
+    return (FORMAT, *head, [(shard, after, mark[0], mark[1]) for shard, after, mark in starts])
 
 
 def encode_list(frame: ListFrame) -> bytes:
     return pack(list_fields(frame))
 
 
-def _make_cursor(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
+def _check_table(what: str, rows: Any, lo: int, hi: int, *readers: Callable[[Any], Any]) -> None:
+    """Validate like `list_of(what, array(...), lo, hi)`, but column by column, which is faster.
+
+    A reader may check only a field's type, and a number's range or a byte string's maximum length.
+    In a column of one type, the extreme values then stand for all others.
+    """
+    if type(rows) is not list or not lo <= len(rows) <= hi:
+        raise BadFrame(f"expected a list of {lo} to {hi} {what}")
+    if set(map(type, rows)) - {list} or set(map(len, rows)) - {len(readers)}:
+        raise BadFrame(f"each of the {what} must be an array of {len(readers)} fields")
+    fields = list(chain.from_iterable(rows))
+    for at, read in enumerate(readers):
+        column = fields[at :: len(readers)]
+        kinds = set(map(type, column))
+        if kinds == {int}:
+            column = [min(column), max(column)]
+        elif kinds == {bytes}:
+            column = [max(column, key=len)]
+        elif kinds == {NoneType}:
+            column = [None]
+        for field in column:
+            read(field)
+
+
+_CURSOR: Final = shard_id, optional(blob("after", KEY_BYTES_MAX)), uint("epoch"), uint("index")
+
+
+def _decode_cursors(rows: Any) -> tuple[ShardCursor, ...]:
+    _check_table("shards", rows, 1, FRAME_OPERATIONS_MAX, *_CURSOR)
     # A list without a session shares one mark among all its shards.
-    return ShardCursor(shard, after, ShardPosition(epoch, index) if epoch or index else NO_MARK)
+    cursors = [(s, after, ShardPosition(e, i) if e or i else NO_MARK) for s, after, e, i in rows]
+    return named_tuples(ShardCursor, cursors)
 
 
 LIST_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
     group_id, uint("config number"), flag("stale"), uint("age", 0, AGE_MS_MAX),
     blob("prefix", KEY_BYTES_MAX), flag("values"), uint("rows_max", 1), uint("bytes_max", 1),
-    list_of(
-        "shards",
-        array(
-            _make_cursor, shard_id, optional(blob("after", KEY_BYTES_MAX)),
-            uint("epoch"), uint("index"),
-        ),
-        1, FRAME_OPERATIONS_MAX,
-    ),
+    _decode_cursors,
 )  # fmt: skip
 LIST_BYTES_MAX: Final = FRAME_OPERATIONS_MAX * (KEY_BYTES_MAX + 64) + 64 * KIB
 decode_list: Final = message(ListFrame, *LIST_FIELDS, bytes_max=LIST_BYTES_MAX)
@@ -158,7 +178,7 @@ decode_list: Final = message(ListFrame, *LIST_FIELDS, bytes_max=LIST_BYTES_MAX)
 
 def reply_fields(reply: ListReply) -> tuple[object, ...]:
     parts = [
-        (_PART, *part) if isinstance(part, ShardPage) else encode_refusal(part)
+        (_PART, part.epoch, part.more) if isinstance(part, ShardPage) else encode_refusal(part)
         for part in reply.parts
     ]
     return (FORMAT, reply.status, reply.config_number, reply.applied, parts, reply.rows)
@@ -196,13 +216,18 @@ def check_progress(reply: ListReply) -> None:
 
 
 _decode_more: Final = flag("more-rows flag")
-decode_listed: Final = array(
-    ListEntry, blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
-)
+_ROW: Final = blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
+decode_listed: Final = array(ListEntry, *_ROW)
 """The decoder for one row."""
+
+
+def _decode_rows(rows: Any) -> tuple[ListEntry, ...]:
+    _check_table("rows", rows, 0, PAGE_ROWS_MAX, *_ROW)
+    return named_tuples(ListEntry, rows)
+
+
 REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
-    decode_status, uint("config number"), uint("index"), _decode_parts,
-    list_of("rows", decode_listed, 0, PAGE_ROWS_MAX),
+    decode_status, uint("config number"), uint("index"), _decode_parts, _decode_rows,
 )  # fmt: skip
 decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=check_progress)
 

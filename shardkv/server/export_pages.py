@@ -10,6 +10,9 @@ from shardkv.statemachine.ttl import NEVER
 async def serve_export(server: GroupServer, frame: ListFrame) -> bytes:
     """Return an encoded page. No `await` may separate reading its rows from reading their TTLs."""
     page = await serve_list(server, frame)
+    tables = [server.machine.ttl_table(start.shard) for start in frame.cursors]
+    if all(ttls is not None and ttls.next_check == NEVER for ttls in tables):
+        return encode_export_page(page)  # This saves hashing each key to its shard.
     with_ttl = [at for at, row in enumerate(page.rows) if _may_have_ttl(server, row)]
     return encode_export_page(page, with_ttl)
 

@@ -20,23 +20,28 @@ the replica waited for (S1).
 """
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from heapq import heapify, heappop, heapreplace
+from itertools import accumulate, repeat
 from math import ceil, isfinite
+from operator import itemgetter
 from typing import Final, Protocol
 
-from raft.disk.range_heads import Range, RangeHead, heads
+from raft.disk.range_heads import Range, heads
 from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId
-from shardkv.limits import (
-    MIB,
-    PAGE_BYTES_MAX,
-    PAGE_ROWS_MAX,
-)
+from shardkv.limits import MIB, PAGE_BYTES_MAX, PAGE_ROWS_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListEntry, ListFrame, ListReply, ShardPage
+from shardkv.protocol.lists import (
+    ROW_OVERHEAD_BYTES,
+    ListEntry,
+    ListFrame,
+    ListReply,
+    ShardPage,
+    named_tuples,
+)
 from shardkv.protocol.reads import (
     UNKNOWN_AGE_MS,
     ReadFailureReason,
@@ -47,7 +52,7 @@ from shardkv.protocol.reads import (
     ServedRow,
 )
 from shardkv.server.group import REPLY_BYTES_MAX, GroupServer
-from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row
+from shardkv.statemachine.rows import DATA_KEY_BYTES, row_versions
 from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.types import LOCKED, Answer
 
@@ -147,8 +152,9 @@ class ReplicaReads:
 
 SCAN_BYTES_MAX: Final = 4 * MIB
 """Maximum number of bytes scanned for one response."""
-_SPARE_ROWS: Final = 2
-"""Rows read from each shard beyond its even share of a page. Few shards contribute more."""
+_SPARE_ROWS: Final = 1
+"""Rows read at first from each shard beyond its even share of a page."""
+_KEY: Final = itemgetter(0)
 _REPLY_FULL: Final = ReadRejection(ReadFailureReason.REPLY_FULL)
 
 
@@ -265,9 +271,9 @@ def _truncate_spans(spans: Sequence[Range], end: bytes | None, reverse: bool) ->
 
 
 class SmallestKeys:
-    """A k-way merge that returns the smallest keys of several spans in order.
+    """Returns the smallest keys of several spans in order.
 
-    It reads a few rows of every span up front, and reads more only from the spans that turn out to
+    It reads a few rows of every span up front, and reads more only from the spans that may
     contribute more. Create and use it within one event loop iteration, so that it sees a single
     state.
 
@@ -281,60 +287,62 @@ class SmallestKeys:
         self._spans = spans
         self._skip = skip
         self._bytes_left = SCAN_BYTES_MAX  # remaining scan budget in bytes
-        self._rows_per_span = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
-        self._rows: list[list[tuple[bytes, bytes]]] = []  # per span: buffered rows, smallest last
-        self._exhausted: list[bool] = []  # per span: whether it was read to its end
-        self._heads: list[tuple[bytes, int]] = []
-        for at, (rows, exhausted, _) in enumerate(self._read(spans)):
-            if rows:
-                self._heads.append((rows[0][0], at))
-                rows.reverse()
-            self._rows.append(rows)
-            self._exhausted.append(exhausted)
-        heapify(self._heads)
+        self._rows: list[tuple[bytes, bytes]] = []  # all rows read so far
+        self._last: dict[int, bytes] = {}  # the last key read from each span that has rows
+        self._unfinished: set[int] = set()  # the spans that were read, but not to their end
+        self._through = b""  # the last key of the page
+        rows_per_span = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
+        self._spans_read = self._read(range(len(spans)), spans, rows_per_span)
 
     def has_more(self, at: int) -> bool | None:
         """Return whether a span may have more rows, or None if it was not read at all."""
-        if at >= len(self._rows):
+        if at >= self._spans_read:
             return None
-        return bool(self._rows[at]) or not self._exhausted[at]
+        return at in self._last and (at in self._unfinished or self._last[at] > self._through)
 
     def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
-        page: list[ListEntry] = []
-        bytes_left, heads_, all_rows = bytes_max, self._heads, self._rows
-        while heads_ and len(page) < rows_max:
-            key, at = heads_[0]
-            rows = all_rows[at]
-            raw = rows[-1][1]
-            value_bytes = len(raw) - VERSION_BYTES if values else 0
-            bytes_left -= len(key) + ROW_OVERHEAD_BYTES + value_bytes
-            if page and bytes_left < 0:
+        rows, last, rows_per_span = self._rows, self._last, 1
+        while True:
+            rows.sort(key=_KEY)
+            count = min(len(rows), rows_max)
+            bytes_read = SCAN_BYTES_MAX - self._bytes_left + sum(map(len, map(_KEY, rows)))
+            if bytes_read + count * ROW_OVERHEAD_BYTES > bytes_max:  # Otherwise all rows fit.
+                sizes = [
+                    len(key) + ROW_OVERHEAD_BYTES + (len(row) - VERSION_BYTES if values else 0)
+                    for key, row in rows[:count]
+                ]
+                count = max(1, bisect_right(list(accumulate(sizes)), bytes_max))
+            # A full page can be changed only by unread rows that precede the first row left out.
+            behind = [
+                at for at in self._unfinished if count >= len(rows) or last[at] < rows[count][0]
+            ]
+            if not behind:
                 break
-            value, version = decode_row(key, raw)
-            page.append(ListEntry(key, version, value if values else None))
-            rows.pop()
-            if not rows and not self._exhausted[at]:
-                if not self._read_more(at, key):
-                    heappop(heads_)
-                    break  # the span's unread next row may be the smallest
-                rows = all_rows[at]
+            if self._bytes_left <= 0:  # The page must end before the first unread row.
+                count = min(count, bisect_right(rows, min(last[at] for at in behind), key=_KEY))
+                break
+            spans = [(self._spans[at], last[at] + b"\0") for at in behind]
+            rows_per_span = min(4 * rows_per_span, rows_max)
+            self._read(
+                behind, [(lo[: self._skip] + key, hi) for (lo, hi), key in spans], rows_per_span
+            )
+        del rows[count:]
+        self._through = rows[-1][0] if rows else b""
+        found = [row[VERSION_BYTES:] for _, row in rows] if values else repeat(None)
+        return named_tuples(
+            ListEntry, zip(map(_KEY, rows), row_versions(rows), found, strict=False)
+        )
+
+    def _read(self, positions: Sequence[int], ranges: Sequence[Range], rows_max: int) -> int:
+        """Read a range of each of these spans. Return how many fitted in the scan budget."""
+        found = heads(self._reader, ranges, rows_max, self._bytes_left, self._skip)
+        self._unfinished.difference_update(positions[: len(found)])
+        for at, (rows, is_complete, size) in zip(positions, found, strict=False):
             if rows:
-                heapreplace(heads_, (rows[-1][0], at))
-            else:
-                heappop(heads_)
-        return tuple(page)
-
-    def _read_more(self, at: int, after: bytes) -> bool:
-        """Read more rows of a span. Return False if the scan budget is exhausted."""
-        lo, hi = self._spans[at]
-        found = self._read([(lo[: self._skip] + after + b"\0", hi)])
-        for rows, exhausted, _ in found:
-            rows.reverse()
-            self._rows[at], self._exhausted[at] = rows, exhausted
-        return bool(found)
-
-    def _read(self, ranges: Sequence[Range]) -> list[RangeHead]:
-        found = heads(self._reader, ranges, self._rows_per_span, self._bytes_left, self._skip)
-        self._bytes_left -= sum([head.size for head in found])
-        return found
+                self._rows += rows
+                self._last[at] = rows[-1][0]
+                self._bytes_left -= size
+                if not is_complete:
+                    self._unfinished.add(at)
+        return len(found)

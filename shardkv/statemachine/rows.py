@@ -236,6 +236,16 @@ def row_version(key: bytes, row: bytes) -> int:
     return version
 
 
+def row_versions(rows: list[tuple[bytes, bytes]]) -> tuple[int, ...]:
+    """Return `row_version` of each key and row, with one call to unpack them all."""
+    packed = b"".join([row[:ROW_OVERHEAD_BYTES] for _, row in rows])
+    if len(packed) < len(rows) * ROW_OVERHEAD_BYTES or set(packed[::ROW_OVERHEAD_BYTES]) - {
+        _FORMAT
+    }:
+        return tuple([row_version(key, row) for key, row in rows])  # This raises `RowDamaged`.
+    return Struct(">" + "xQ" * len(rows)).unpack(packed)
+
+
 def encode_versions(highest: int, highest_deleted: int, epoch_start: int) -> bytes:
     return _VERSIONS.pack(_FORMAT, highest, highest_deleted, epoch_start)
 

@@ -107,8 +107,8 @@ def pages_are_the_ends(patch: Patch) -> None:
 
     async def broken(self: Scan, rows_max: int | None) -> None:
         await fetch(self, rows_max)
-        for run in self._runs.values():
-            run.cursors = ()
+        for run in self._runs:
+            run.cursors = {}
 
     patch.setattr(Scan, "_fetch", broken)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from itertools import accumulate
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -15,14 +16,14 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
-from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
+from shardkv.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.server import reads as server_lists
 from shardkv.server.reads import SmallestKeys, serve_list
-from shardkv.statemachine.rows import encode_row
+from shardkv.statemachine.rows import RowDamaged, encode_row
 from shardkv.types import Version
 from tests.support.stores import S0, A, Group, configures, put
 
@@ -255,3 +256,56 @@ def test_simulated_disk_heads_match_range_scans() -> None:
         )
 
     run(scenario())
+
+
+# Uneven shards, damaged rows and malformed pages
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_page_is_the_longest_run_of_smallest_rows_that_fits(seed: int) -> None:
+    """Shards and values vary widely in size, so a later read changes which rows fit."""
+    rng = Random(seed)
+    store, weights = Store([], rng), [rng.random() ** 4 for _ in range(SHARDS)]
+    for key in sorted(keys(rng, 300)):
+        (shard,) = rng.choices(range(SHARDS), weights)
+        value = bytes(rng.choice([0, 5, 5, 5, 900]))
+        store.all.append(ListEntry(key, Version(7), value))
+        store.shards[key] = shard
+        store.disk.write([(b"%c" % shard + key, encode_row(7, value))])
+    rows_max, bytes_max = rng.choice([1, 9, 120, 300, 400]), rng.choice([2000, 20_000, MANY])
+    sizes = [
+        len(r.key) + protocol_lists.ROW_OVERHEAD_BYTES + len(r.value or b"") for r in store.all
+    ]
+    count = min(rows_max, sum(total <= bytes_max for total in accumulate(sizes)))
+    least = store.least(rows_max)
+
+    assert list(least.take_page(rows_max, bytes_max, values=True)) == store.all[:count]
+    assert all(least.has_more(store.shards[row.key]) for row in store.all[count:])
+
+
+@pytest.mark.parametrize("row", [b"", encode_row(1, b"")[:-1], b"\2" + encode_row(1, b"v")[1:]])
+def test_damaged_row_fails_the_page(row: bytes) -> None:
+    store = Store(keys(Random(1), 20), Random(1))
+    store.disk.write([(b"\3key/5", row)])
+
+    with pytest.raises(RowDamaged):
+        store.least(50).take_page(50, MANY, values=False)
+
+
+@pytest.mark.parametrize("at", range(3))
+@pytest.mark.parametrize(
+    "row",
+    [
+        ["k", 1, b"v"], [bytes(KEY_BYTES_MAX + 1), 1, b"v"], [None, 1, b"v"], [b"k", -1, b"v"],
+        [b"k", 2**63, b"v"], [b"k", True, b"v"], [b"k", 1.0, b"v"], [b"k", 1, "v"], [b"k", 1, 0],
+        [b"k", 1, bytes(VALUE_BYTES_MAX + 1)], [b"k", 1], [b"k", 1, b"v", 0], b"kv1", None,
+    ],
+    ids=lambda row: repr(row)[:20],
+)  # fmt: skip
+def test_one_malformed_row_among_valid_ones_is_rejected(row: object, at: int) -> None:
+    rows: list[object] = [[b"a", 1, b"v"], [b"z", 2, b"w"]]
+    assert len(protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [], rows])).rows) == 2
+    rows.insert(at, row)
+
+    with pytest.raises(BadFrame):
+        protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [], rows]))
