@@ -33,8 +33,10 @@ Performance:
 import asyncio
 import contextlib
 import os
+import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from math import inf
 from pathlib import Path
 from sys import maxsize
@@ -89,7 +91,7 @@ from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.records import REJOIN_ADVICE
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
-from raft.errors import DataUnusable, StorageFailed
+from raft.errors import DataUnusable, StorageFailed, Unavailable
 from raft.histogram import Histogram
 from raft.ports import LazyWrite, Write
 
@@ -181,6 +183,8 @@ class LevelDB:
         except BaseException:
             self._db.close()  # a retained exception would keep this object and LevelDB's lock alive
             raise
+        self._shared_get: Callable[[bytes], bytes | None] | None
+        self._shared_get = partial(self._db.get, verify_checksums=True)
         self._reader: plyvel.RawIterator | None = None
         self._reader_timer: asyncio.TimerHandle | None = None
         self._reader_from = inf if options.bloom_filter_bits else 0.0
@@ -366,6 +370,24 @@ class LevelDB:
             self._fail(error)
         return None
 
+    def get_from_any_thread(self, key: bytes) -> bytes | None:
+        """Like `get`, but thread-safe. Raise `Unavailable` if only `get` can answer.
+
+        A thread refers to `_shared_get` exactly while it is inside LevelDB, so `close` waits until
+        that object is freed. Unlike a lock or a counter, the reference cannot be leaked by an
+        interrupt, or be held while a signal handler closes the database. Never keep it in a local.
+        """
+        value = self._buffer.get(key)
+        if value is not MISSING:
+            return value
+        try:
+            value = REFERENCE_PREFIX if self._shared_get is None else self._shared_get(key)
+        except plyvel.Error as error:
+            raise Unavailable(error_text(error)) from error
+        if value is not None and value.startswith(REFERENCE_PREFIX):
+            raise Unavailable("the value is in a file, or the database is closed")
+        return value
+
     def _check_slow_miss(self, rows: "plyvel.RawIterator", key: bytes) -> None:
         """Check whether a slow miss was caused by tombstones, and if so, use `DB.get` for a while.
 
@@ -549,6 +571,10 @@ class LevelDB:
             return
         if self._dead_timer is not None:
             self._dead_timer.cancel()
+        if self._shared_get is not None:  # see `get_from_any_thread`
+            in_use, self._shared_get = weakref.ref(self._shared_get), None
+            while in_use() is not None:  # noqa: ASYNC110 - a reader cannot signal that it has left
+                await asyncio.sleep(0.001)
         await self._reclaimer.close()
         if self._is_busy:
             self._idle = asyncio.get_running_loop().create_future()
