@@ -12,7 +12,9 @@ benchmark reports the slowest put and the longest gap between responses for two 
 
 Usage:
 
-    python bench/handover.py [MiB ...] [--moves 10] [--rate 2000]
+    python bench/handover.py [MiB ...] [--moves 10] [--rate 2000] [--budget 100]
+
+The largest size is measured a second time, after `shardkv ctl move-budget` with `--budget`.
 
 With `--idle` there is no client load, and the benchmark measures the transfer rate instead: bytes
 of keys and values per second, from the request to move until the old group has dropped the shard.
@@ -24,6 +26,7 @@ It runs once with 4 KB values and once with 100-byte values, each on a new clust
 import argparse
 import asyncio
 import os
+import subprocess
 import sys
 import time
 from dataclasses import dataclass, field
@@ -47,6 +50,7 @@ from shardctrler.types import ShardId
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.client.discovery import find_cluster
+from shardkv.limits import MOVE_BUDGET_PERCENT
 from shardkv.process.run import loop_factory
 from shardkv.protocol import admin
 from shardkv.routing import SlotRouting
@@ -243,10 +247,15 @@ async def measure(
     }
 
 
+def set_move_budget(running: Running, percent: int) -> None:
+    words = ["ctl", "move-budget", str(percent), "--endpoints", ",".join(running.endpoints)]
+    subprocess.run([*running.program, *words], check=True, stdout=subprocess.DEVNULL)
+
+
 async def run(
-    endpoints: tuple[str, ...], sizes: list[int], moves: int, rate: float
+    running: Running, sizes: list[int], moves: int, rate: float, budget: int
 ) -> list[dict[str, Any]]:
-    rows = []
+    rows, endpoints = [], running.endpoints
     shard = SlotRouting(SHARDS)(TAG)
     found = await find_cluster(list(endpoints), timeout=30)
     transport = GrpcTransport(found.cluster, "bench")
@@ -259,12 +268,17 @@ async def run(
             await fill(kv, mib, filled)
             filled = mib
             print(f"{mib:4d} MiB: ", end="")
-            rows.append({"MiB": mib, **await measure(kv, control, watch, shard, moves, rate)})
+            figures = await measure(kv, control, watch, shard, moves, rate)
+            rows.append({"MiB": mib, "budget": MOVE_BUDGET_PERCENT, **figures})
             # Transfers yield to clients, so larger shards take too long.
             if mib <= FULL_LOAD_MIB_MAX:
                 print(f"{mib:4d} MiB, full load: ", end="")
                 full = await measure(kv, control, watch, shard, moves, 0.0)
                 rows[-1]["answers at full load"] = full["answers, of those at rest"]
+        await asyncio.to_thread(set_move_budget, running, budget)
+        print(f"{filled:4d} MiB, move budget {budget}%: ", end="")
+        figures = await measure(kv, control, watch, shard, moves, rate)
+        rows.append({"MiB": filled, "budget": budget, **figures})
     await control.close()
     await transport.close()
     return rows
@@ -332,6 +346,7 @@ def main() -> None:
     parser.add_argument("sizes", nargs="*", type=int, default=[1, 64])
     parser.add_argument("--moves", type=int, default=10)
     parser.add_argument("--rate", type=float, default=2000.0)
+    parser.add_argument("--budget", type=int, default=100, help="the higher move budget, in %%")
     parser.add_argument(
         "--idle", action="store_true", help="measure the transfer rate, without load"
     )
@@ -347,7 +362,7 @@ def main() -> None:
                     rows.append(runner.run(moving))
         else:
             with cluster(*flags) as running:
-                rows = runner.run(run(running.endpoints, asked.sizes, asked.moves, asked.rate))
+                rows = runner.run(run(running, asked.sizes, asked.moves, asked.rate, asked.budget))
     save("transfer" if asked.idle else "handover", asked, rows=rows)
 
 

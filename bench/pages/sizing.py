@@ -11,6 +11,7 @@ from bench.pages.tables import Found, Section, spread, table
 LEVELDB_ACTIVITIES: Final = {"quiet": "idle", "flush": "memtable flush", "merge": "compaction"}
 HANDOVER_COLUMNS: Final = {
     "MiB": "Shard MiB",
+    "budget": "Move budget, %",
     "seconds a move": "Seconds per move",
     "the worst, ms": "Slowest put at cutover, ms",
     "p99 moving, ms": "p99 during move, ms",
@@ -78,6 +79,7 @@ def _columns(rows: Sequence[Found], titles: Mapping[str, str]) -> str:
     def cell(value: object) -> str:
         return f"{value:,.2f}" if isinstance(value, float) else str(value)
 
+    titles = {name: title for name, title in titles.items() if any(name in row for row in rows)}
     lines = [[cell(row.get(name, "")) for name in titles] for row in rows]
     return table(list(titles.values()), lines)
 

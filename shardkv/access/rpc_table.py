@@ -189,6 +189,9 @@ RPCS: Final[Mapping[str, Rpc]] = {
         AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.RetireReplica
     ),
     # Shard migration and sessions
+    monitoring.SET_MOVE_BUDGET: Rpc(
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=monitoring.SetMoveBudget
+    ),
     migration.PULL: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
     migration.TAKEOVER: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
     session_owners.OWNER: Rpc(AccessRule.OPERATE, Startup.DEFERRED),

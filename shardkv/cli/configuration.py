@@ -1,4 +1,4 @@
-"""Configuration commands: `shardkv ctl join`, `leave`, `move`, `query`, `copies` and `growth`."""
+"""`shardkv ctl join`, `leave`, `move`, `query`, `copies`, `growth` and `move-budget`."""
 
 import asyncio
 import sys
@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from labrpc.errors import Refused, RpcError
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -19,7 +20,8 @@ from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.registration import wait_until_registered
-from shardkv.cli.connection import connect_controller
+from shardkv.cli.connection import connect_cluster, connect_controller
+from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (
     BoundedInt,
@@ -34,7 +36,9 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.diagnosis.replication import desired_replication
+from shardkv.diagnosis.survey import call_all
 from shardkv.protocol.admin import leader_of
+from shardkv.protocol.monitoring import PROGRESS, SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
 from shardkv.util.text import group_name, quoted
 
 
@@ -360,3 +364,46 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
 
     mode = "auto" if run(work(), write=when is not None and not dry_run) else "off"
     print_result(request, {"growth": mode}, f"{mode}\n")
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl move-budget       # show each node's budget
+  shardkv ctl move-budget 60    # move data faster, at the cost of latency
+"""
+)
+@click.argument("percent", required=False, type=BoundedInt(1, 100))
+@dry_run_option("Show the current budgets")
+@cluster_options
+def move_budget(request: Request, percent: int | None, dry_run: bool) -> None:
+    """Show or set the PERCENT of its time that a busy node may spend on moving data.
+
+    The default is 15. A new value applies at once, but is not stored: a node that restarts or joins
+    later uses the default. Exits with status 3, and names the nodes, if some did not confirm.
+    """
+    change = () if percent is None or dry_run else SetMoveBudget(percent)
+
+    async def work() -> dict[str, NodeProgress | RpcError]:
+        async with connect_cluster(request, "ctl") as conn:
+            if percent is not None:
+                conn.require_operator()
+            found = await conn.survey()
+            nodes = {status.client: node for node, status in found.seen.items() if status}
+            method = SET_MOVE_BUDGET if change else PROGRESS
+            replies = await call_all(
+                conn.transport, list(nodes), method, NodeProgress, request.timeout, change
+            )
+            return {nodes[at]: reply for at, reply in replies.items()} | dict(found.silent)
+
+    budgets, errors = {}, []
+    for node, reply in run(work(), write=bool(change)).items():
+        if isinstance(reply, NodeProgress):
+            budgets[node] = reply.moves.budget_percent
+        else:
+            is_old = isinstance(reply, Refused) and reply.code == "UNIMPLEMENTED"
+            errors.append(f"{node} ({'upgrade it from 0.6.0 or older' if is_old else reply})")
+    text = "".join(f"{node}: {budget}%\n" for node, budget in budgets.items())
+    print_result(request, {"move_budget_percent": budgets}, text)
+    if errors:
+        raise Failure(Exit.UNKNOWN, f"not confirmed by {', '.join(errors)}", "Unavailable")

@@ -181,6 +181,7 @@ CTL_COMMANDS: Final = {
         "shardkv.cli.configuration:growth",
         "Show or set the automatic rebalancing mode.",
     ),
+    "move-budget": ("shardkv.cli.configuration:move_budget", "Show or set the pace of moves."),
     "plan": (
         "shardkv.cli.explain:plan",
         "Show the imbalance and the next self-healing step.",

@@ -68,6 +68,7 @@ from shardkv.diagnosis.shard_availability import (
 from shardkv.diagnosis.shares import migration_json, node_shares, share_json
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
+from shardkv.limits import MOVE_BUDGET_PERCENT
 from shardkv.protocol.admin import (
     LOAD,
     STORAGE,
@@ -351,7 +352,7 @@ class StatusView:
         self.observed, self.findings = observed, diagnose(observed)
         self.activity, self.disks = activity, disks
         self.shares = node_shares(found.view, found.seen)
-        self.migration = migration_json(found.view, found.seen)
+        self.migration = migration_json(found.view, found.seen, observed.progress)
         self.report = report
         self.balance = balance
         self.at = at
@@ -412,7 +413,11 @@ class StatusView:
                     "peer": node.peer,
                     "http": node.http,
                     **storage_json(self.stored.get(node.client)),
-                    **share_json(self.shares.get(node.node), self.disks.get(node.client)),
+                    **share_json(
+                        self.shares.get(node.node),
+                        self.disks.get(node.client),
+                        self.observed.progress.get(node.node),
+                    ),
                     "kept": hinted_writes_json(self.hint_queues.get(node.node)),
                 }
                 for node in self.nodes
@@ -509,7 +514,7 @@ class StatusView:
         return Group(*map(WrappedLine, lines), *notices, Text(), *tables, self._group_table())
 
     def _activity_lines(self) -> list[str]:
-        """Return the steps that are in progress or planned, and the progress of a migration."""
+        """Return the steps that are in progress or planned, and the progress and pace of moves."""
         if self.activity is not None:
             lines = [f"repair: {line}" for line in self.activity.repairs]
             lines += [f"rebalancing: {line}" for line in self.activity.rebalancing]
@@ -518,7 +523,13 @@ class StatusView:
             lines = [f"healing: {line}" for line in steps]
         if (migration := self.migration) is not None:
             shards = _pluralize(migration["shards"], "shard")
-            lines.append(f"migration: {migration['arrived']} of {shards} done")
+            seconds = migration["seconds_left"]
+            left = "" if seconds is None else f", about {_format_duration(seconds)} left"
+            lines.append(f"migration: {migration['arrived']} of {shards} done{left}")
+        budgets = {node: one.moves.budget_percent for node, one in self.observed.progress.items()}
+        if any(percent != MOVE_BUDGET_PERCENT for percent in budgets.values()):
+            each = ", ".join(f"{node} {percent}%" for node, percent in budgets.items())
+            lines.append(f"move budget (default {MOVE_BUDGET_PERCENT}%): {each}")
         return lines
 
     def _balance_line(self, balance: BalanceReport) -> str:

@@ -1,12 +1,14 @@
 """Each node's share of the shards, for `status` and the web UI. This module performs no I/O."""
 
+from collections.abc import Mapping
+from math import ceil
 from typing import Any, NamedTuple
 
 from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import CONTROLLER, View
-from shardkv.diagnosis.migration_events import moves_of, newest_replica, unfinished_moves
-from shardkv.protocol.admin import Statuses
-from shardkv.protocol.monitoring import NodeDisk
+from shardkv.diagnosis.migration_events import ShardMove, moves_of, newest_replica, unfinished_moves
+from shardkv.protocol.admin import ShardStatus, Statuses
+from shardkv.protocol.monitoring import NodeDisk, NodeProgress
 
 
 class Share(NamedTuple):
@@ -49,17 +51,22 @@ def node_shares(view: View | None, seen: Statuses) -> dict[str, Share]:
     }
 
 
-def share_json(share: Share | None, disk: NodeDisk | None) -> dict[str, Any]:
-    """Return a node's share and disk usage, with nulls for what is unknown."""
+def share_json(
+    share: Share | None, disk: NodeDisk | None, progress: NodeProgress | None
+) -> dict[str, Any]:
+    """Return a node's share, disk usage and move budget, with nulls for what is unknown."""
     return {
         "shards": share and share.shards,
         "share": None if share is None or share.ratio is None else round(share.ratio, 2),
         "disk_used_percent": disk and disk.used_percent,
         "disk_total_bytes": disk and disk.total_bytes,
+        "move_budget_percent": progress and progress.moves.budget_percent,
     }
 
 
-def migration_json(view: View | None, seen: Statuses) -> dict[str, int] | None:
+def migration_json(
+    view: View | None, seen: Statuses, progress: Mapping[str, NodeProgress]
+) -> dict[str, Any] | None:
     """Return the progress of the newest configuration's migration, or None if it has finished."""
     if view is None:
         return None
@@ -78,4 +85,30 @@ def migration_json(view: View | None, seen: Statuses) -> dict[str, int] | None:
     )
     if not left:
         return None
-    return {"config": view.config.number, "shards": len(moves), "arrived": len(moves) - left}
+    return {
+        "config": view.config.number,
+        "shards": len(moves),
+        "arrived": len(moves) - left,
+        "seconds_left": _seconds_left(unfinished, progress),
+    }
+
+
+def _seconds_left(
+    unfinished: Mapping[ShardMove, ShardStatus | None], progress: Mapping[str, NodeProgress]
+) -> int | None:
+    """Estimate how long the slowest destination needs, or return None without evidence for each.
+
+    Only leaders report, so a source without a quorum has no sizes, and a destination no rate.
+    """
+    sizes = dict(size for one in progress.values() for size in one.moves.outgoing)
+    inflows = {gid: inflow for one in progress.values() for gid, *inflow in one.moves.incoming}
+    if any(status is None or move.shard not in sizes for move, status in unfinished.items()):
+        return None
+    longest = 0
+    for gid in sorted({move.destination for move in unfinished}):
+        received, rate = inflows.get(gid, (0, 0))
+        left = sum(sizes[move.shard] for move in unfinished if move.destination == gid) - received
+        if not rate or left <= 0:  # It is stalled, or the shards are larger than estimated.
+            return None
+        longest = max(longest, ceil(left / rate))
+    return longest

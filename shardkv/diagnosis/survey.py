@@ -176,12 +176,13 @@ async def call_all(
     method: str,
     kind: type[T],
     seconds: float = STATUS_SECONDS,
+    request: tuple[Any, ...] = (),
 ) -> dict[str, T | RpcError]:
     """Send the same request to all addresses concurrently, waiting at most `seconds`."""
 
     async def ask(address: str) -> T | RpcError:
         try:
-            return await call_node(transport, address, method, kind, seconds=seconds)
+            return await call_node(transport, address, method, kind, request, seconds=seconds)
         except RpcError as error:
             return error
         except BadAdmin as error:  # The node runs another version.

@@ -79,7 +79,8 @@ def cluster_document(
     """
     shares = node_shares(view, now.seen)
     nodes = [
-        _node_json(name, view, before, now) | share_json(shares.get(name), now.disks.get(name))
+        _node_json(name, view, before, now)
+        | share_json(shares.get(name), now.disks.get(name), now.progress.get(name))
         for name in now.seen
     ]
     outages = {one.gid: one for one in find_outages(now.seen, members_of(view))}
@@ -106,7 +107,7 @@ def cluster_document(
         "healing": list(now.health.planned_steps) if now.health is not None else [],
         "balance": balance_json(now.balance),
         "activity": activity_json(now.activity),
-        "migration": migration_json(view, now.seen),
+        "migration": migration_json(view, now.seen, now.progress),
         "nodes": nodes,
         "groups": groups,
         "shards": _shards_json(view, now),

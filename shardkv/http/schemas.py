@@ -368,9 +368,14 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         migration={
             "type": ["object", "null"],
             "description": "How many of the `shards` that configuration `config` moves have "
-            "`arrived`. Null if all have.",
+            "`arrived`. Null if all have. `seconds_left` is an estimate, or null if unknown.",
             "required": ["config", "shards", "arrived"],
-            "properties": {"config": INTEGER, "shards": INTEGER, "arrived": INTEGER},
+            "properties": {
+                "config": INTEGER,
+                "shards": INTEGER,
+                "arrived": INTEGER,
+                "seconds_left": {"type": ["integer", "null"]},
+            },
         },
         balance={
             "type": ["object", "null"],

@@ -47,7 +47,7 @@ from shardkv.migration.plan import (
     matches_pull,
     owners_since,
 )
-from shardkv.migration.progress import Progress, ProgressMeter
+from shardkv.migration.progress import InflowMeter, Progress, ProgressMeter
 from shardkv.migration.reserve import PERMIT_SECONDS, ImportBudget, fetch_volumes, have_reserve
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
@@ -187,7 +187,8 @@ class MigrationDriver:
         self._level_failure = ""  # why the group cannot reach the feature level of incoming rows
         self._mismatched_config = ConfigNumber(0)  # the last configuration with a wrong shard count
         self._owner_histories: dict[ShardId, _OwnerHistory] = {}
-        self._meters: dict[ShardId, ProgressMeter] = {}
+        self._meters: dict[ShardId, ProgressMeter] = {}  # of the current configuration
+        self._inflow = InflowMeter()
         self._prefetches: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
         self._urgent: dict[ShardId, None] = {}  # incoming shards whose last chunk was not paced
         self._timer: asyncio.TimerHandle | None = None
@@ -377,6 +378,7 @@ class MigrationDriver:
                     self._server.machine.nshards,
                 )  # fmt: skip
             return False
+        self._meters.clear()
         return await self._propose(encode(Configure(encode_config(config))))
 
     async def _pull(self, pull: Pull) -> bool:
@@ -561,6 +563,8 @@ class MigrationDriver:
                 commands.append(reply.data)
                 decoded.append(reply.chunk)
                 self._meter(pull.shard, reply.chunk.copy_id).record_chunk(len(reply.data), reply)
+                if _pulls_data_rows(pull):
+                    self._inflow.record_rows(len(reply.data), self._loop.time())
         install = due_install(pull, batch[-1].chunk, batch[-1].end)
         if install is not None:
             commands.append(encode(install))
@@ -690,6 +694,13 @@ class MigrationDriver:
         if meter is None or meter.copy_id != record.copy_id:
             meter = ProgressMeter(record.copy_id, self._loop.time())
         return meter.progress(record.cursor, self._loop.time())
+
+    def inflow(self) -> tuple[int, int]:
+        """Return the group's progress as a whole. See `InflowMeter.measure`."""
+        serves = self._server.machine.serves
+        arriving = [meter for shard, meter in self._meters.items() if not serves(shard)]
+        arrived = [meter for shard, meter in self._meters.items() if serves(shard)]
+        return self._inflow.measure(arriving, arrived, self._loop.time())
 
     def _meter(self, shard: ShardId, copy_id: CopyId) -> ProgressMeter:
         meter = self._meters.get(shard)

@@ -53,7 +53,15 @@ from shardkv.protocol.admin import (
     rpc_handler,
 )
 from shardkv.protocol.fields import GID_MAX
-from shardkv.protocol.monitoring import PROBE, PROGRESS, NodeProgress, Probed
+from shardkv.protocol.monitoring import (
+    PROBE,
+    PROGRESS,
+    SET_MOVE_BUDGET,
+    Moves,
+    NodeProgress,
+    Probed,
+    SetMoveBudget,
+)
 
 log = logging.getLogger("shardkv.admin_service")
 
@@ -84,6 +92,14 @@ class Groups(Protocol):
 
     def shards(self, gid: GroupId) -> tuple[ShardStatus, ...]:
         """Return the status of a store group's owned, incoming and outgoing shards."""
+        ...
+
+    def moves(self) -> Moves:
+        """Return the node's move budget, and the transfers of the groups that it leads."""
+        ...
+
+    def set_move_budget(self, percent: int) -> None:
+        """Set the share of the node's time that transfers may use while it is busy."""
         ...
 
 
@@ -118,6 +134,7 @@ class AdminService:
         """Register the RPC handlers on `transport`."""
         transport.serve(admin.STATUS, rpc_handler(Empty, self.status))
         transport.serve(PROGRESS, rpc_handler(Empty, self._progress))
+        transport.serve(SET_MOVE_BUDGET, rpc_handler(SetMoveBudget, self._set_move_budget))
         transport.serve(PROBE, rpc_handler(Empty, self._probe))
         transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
@@ -139,7 +156,14 @@ class AdminService:
         return self._facts()._replace(replicas=replicas)
 
     async def _progress(self, _: Empty) -> NodeProgress:
-        return node_progress(self._host)._replace(siblings=self._siblings)
+        moves = self._groups.moves()
+        return node_progress(self._host)._replace(siblings=self._siblings, moves=moves)
+
+    async def _set_move_budget(self, request: SetMoveBudget) -> NodeProgress:
+        if not 1 <= request.percent <= 100:
+            raise Refused("INVALID_ARGUMENT", "the move budget must be from 1 to 100 percent")
+        self._groups.set_move_budget(request.percent)
+        return await self._progress(Empty())
 
     async def _probe(self, _: Empty) -> Probed:
         async def probe(replica: Replica) -> int | None:

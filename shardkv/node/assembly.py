@@ -47,6 +47,7 @@ from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import LeaderState, MigratingShard
 from shardkv.protocol.locks import LockInfo
+from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.recovery.replay import concerns_shards, replay_log
@@ -257,6 +258,10 @@ class GroupServices:
         server = self.service.groups.get(gid)
         if server is not None and server.levels is not None and server.replica.is_leader:
             await server.levels.check_new_members(nodes)
+
+    def set_move_budget(self, percent: int) -> None:
+        """See `shardkv.node.admin_service.Groups`."""
+        self.service.throttle.budget.percent = percent
 
     def _leads_a_group(self) -> bool:
         return any(replica.is_leader for replica in self.host.replicas.values())
@@ -502,6 +507,17 @@ class GroupServices:
             MigratingShard(shard, record.phase.name.lower(), record.peer)
             for shard, record in group.server.machine.migrating
         )
+
+    def moves(self) -> Moves:
+        """See `shardkv.node.admin_service.Groups`."""
+        outgoing, incoming = [], []
+        for gid, group in self.groups.items():
+            if group.server.rsm.is_leader and (migrating := group.server.machine.migrating):
+                sizes = group.sizes.latest()
+                sent = [shard for shard, record in migrating if record.phase is not Phase.ARRIVING]
+                outgoing += [(shard, sizes[shard]) for shard in sent]
+                incoming.append((gid, *group.migration.inflow()))
+        return Moves(self.service.throttle.budget.percent, tuple(outgoing), tuple(incoming))
 
     def locks(self) -> dict[GroupId, list[LockInfo]]:
         """Return the locks of each group that is led here."""

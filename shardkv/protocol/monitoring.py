@@ -1,7 +1,7 @@
 """Reports for `shardkv status` and the web UI, encoded as in `shardkv.protocol.admin`.
 
-The RPCs take an empty request. Versions up to 0.5.0 lack them all, 0.6.0 lacks `PROGRESS` and
-`PROBE`, and callers continue without them.
+Only `SET_MOVE_BUDGET` has a request that is not empty. Version 0.6.0 has only `ACTIVITY` and
+`DISK`, older versions have none of these RPCs, and callers continue without the reports.
 """
 
 from typing import Final, NamedTuple
@@ -10,16 +10,32 @@ ACTIVITY: Final = "admin.activity"
 DISK: Final = "admin.disk"
 PROGRESS: Final = "admin.progress"
 PROBE: Final = "admin.probe"
+SET_MOVE_BUDGET: Final = "admin.move_budget"
 SIBLINGS_VARIABLE: Final = "_SHARDKV_SIBLINGS"
 """The environment variable in which a supervisor passes `NodeProgress.siblings` to its nodes."""
 
 
+class SetMoveBudget(NamedTuple):
+    """Request to change `Moves.budget_percent` until the node restarts."""
+
+    percent: int
+
+
+class Moves(NamedTuple):
+    """A node's move budget, and the shard transfers of the groups that it leads."""
+
+    budget_percent: int = 0  # see `shardkv/server/move_budget.py`
+    outgoing: tuple[tuple[int, int], ...] = ()  # (shard, estimated bytes on disk)
+    incoming: tuple[tuple[int, int, int], ...] = ()  # (gid, *`InflowMeter.measure`)
+
+
 class NodeProgress(NamedTuple):
-    """The reply to `PROGRESS`."""
+    """The reply to `PROGRESS` and `SET_MOVE_BUDGET`."""
 
     has_disk_space: int = 1
     waiting_ms: tuple[tuple[int, int], ...] = ()  # (gid, `Replica.measure_log_wait`) per led group
     siblings: tuple[str, ...] = ()  # the nodes that the same `shardkv auto --processes` runs
+    moves: Moves = Moves()
 
 
 class Probed(NamedTuple):

@@ -2,7 +2,7 @@
 
 A node has one budget for all its groups. Each piece of work is charged after it is done, and the
 charge tells the worker how long to pause before its next piece. Charges queue up behind each other,
-so concurrent workers take turns and together use at most `SHARE` of the time. This is the generic
+so concurrent workers take turns and together use at most `percent` of the time. This is the generic
 cell rate algorithm with the cost known only afterward.
 
 Invariants:
@@ -19,12 +19,10 @@ The caller passes in the time, in seconds.
 from math import inf
 from typing import Final
 
-from shardkv.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, MIB
+from shardkv.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, MIB, MOVE_BUDGET_PERCENT
 
-SHARE: Final = 0.15
-"""The share of a busy node's time that optional work may use."""
 BUSY_OPERATIONS: Final = 20.0
-"""The rate of client operations per second from which `SHARE` applies in full."""
+"""The rate of client operations per second from which the budget applies in full."""
 SAMPLE_SECONDS: Final = 0.25
 """The minimum interval over which client operations are counted."""
 PAUSE_SECONDS_MAX: Final = 0.5
@@ -45,6 +43,8 @@ class MoveBudget:
     """One node's budget for moving data."""
 
     def __init__(self) -> None:
+        self.percent = MOVE_BUDGET_PERCENT
+        """The share of a busy node's time that optional work may use. Operators can change it."""
         self.load = 0.0
         """The client load at the last sample, from 0 (idle) to 1."""
         self.spent_seconds = 0.0
@@ -79,7 +79,7 @@ class MoveBudget:
         """
         if not self.load:
             return CHUNK_BYTES_MAX
-        affordable = PAUSE_SECONDS_MAX * SHARE / (self.load * BYTE_SECONDS * (paused + 1))
+        affordable = PAUSE_SECONDS_MAX / (self._pause_after(BYTE_SECONDS) * (paused + 1))
         return max(1, min(BUSY_CHUNK_BYTES, int(affordable)))
 
     def charge(self, now: float, seconds: float, size: int) -> float:
@@ -93,6 +93,9 @@ class MoveBudget:
         self.spent_seconds += cost
         if size and self.load:
             self._moved_at = now
-        pause = min(max(self._paid_at - now, 0.0) + self.load * cost / SHARE, PAUSE_SECONDS_MAX)
+        pause = min(max(self._paid_at - now, 0.0) + self._pause_after(cost), PAUSE_SECONDS_MAX)
         self._paid_at = now + pause
         return pause
+
+    def _pause_after(self, cost: float) -> float:
+        return self.load * cost * 100 / self.percent

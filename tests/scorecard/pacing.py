@@ -23,12 +23,12 @@ _ROWS = (
     ),
     (
         "Y03", "an idle node pauses",
-        Edit(POLICY, "self.load * cost / SHARE", "cost / SHARE"),
+        Edit(POLICY, "self.load * cost * 100", "cost * 100"),
         MOVES + "test_an_idle_cluster_never_pauses",
     ),
     (
         "Y04", "a pause can outlast the timeout of a pull",
-        Edit(POLICY, "cost / SHARE, PAUSE_SECONDS_MAX)", "cost / SHARE, inf)"),
+        Edit(POLICY, "(cost), PAUSE_SECONDS_MAX)", "(cost), inf)"),
         BUDGET + "test_a_pause_ends_before_the_pull_times_out",
     ),
     (

@@ -22,14 +22,14 @@ from raft.types import GroupId, NodeId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.limits import MIB
+from shardkv.limits import MIB, MOVE_BUDGET_PERCENT
 from shardkv.migration.reserve import FREE_BYTES_MIN
 from shardkv.protocol.admin import Empty, FullHeartbeat, NodeHeartbeat, Utilization, rpc_handler
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
 from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
 from shardkv.routing import SlotRouting
-from shardkv.server.move_budget import PAUSE_SECONDS_MAX, SHARE
+from shardkv.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.server.service import StoreService
 from shardkv.server.transfer_throttle import TransferThrottle
 from shardkv.statemachine.phases import Phase
@@ -39,6 +39,7 @@ pytestmark = pytest.mark.slow
 
 CONTROLLER, ONE, TWO, THREE, FOUR = (GroupId(gid) for gid in range(5))
 OLD, NEW, OTHER = ["n1", "n2", "n3"], ["n4", "n5", "n6"], ["n7", "n8", "n9"]
+SHARE = MOVE_BUDGET_PERCENT / 100
 BUSY_BYTES_PER_SECOND = 40_000
 CHUNK_BYTES = 4_000
 VALUE = bytes(1_000)

@@ -47,6 +47,7 @@ admin.health         USER     DEFERRED
 admin.homes          OPERATE  ANSWERED
 admin.load           USER     ANSWERED
 admin.locks          OPERATE  ANSWERED
+admin.move_budget    OPERATE  DEFERRED      audited
 admin.news           OPERATE  UNREGISTERED
 admin.past           USER     UNREGISTERED
 admin.probe          USER     DEFERRED

@@ -24,7 +24,7 @@ from shardkv.healing.cluster_view import ClusterView, GroupView
 from shardkv.healing.planner import Plan
 from shardkv.healing.step_types import AbortChange, MoveShards, describe
 from shardkv.protocol.admin import BalanceReport, MemberStatus, NodeStatus, ShardStatus
-from shardkv.protocol.monitoring import Activity, NodeDisk
+from shardkv.protocol.monitoring import Activity, Moves, NodeDisk, NodeProgress
 from tests.shardkv.http.test_cluster import node, replica
 
 MEMBERS = {1: ("n1", "n2", "n3"), 2: ("n2", "n3", "n4")}
@@ -52,6 +52,7 @@ HALFWAY = {
     "n1": leader(1, {0: "serving", 1: "serving", 3: "moving"}),
     "n4": leader(2, {2: "serving", 3: "arriving"}),
 }
+HALF_DONE = {"config": 2, "shards": 2, "arrived": 1, "seconds_left": None}
 
 
 def test_shares_follow_the_data_and_not_the_configuration() -> None:
@@ -61,7 +62,7 @@ def test_shares_follow_the_data_and_not_the_configuration() -> None:
         "n3": Share(4, 4 / 3),
         "n4": Share(1, 1 / 3),
     }
-    assert migration_json(VIEW, HALFWAY) == {"config": 2, "shards": 2, "arrived": 1}
+    assert migration_json(VIEW, HALFWAY, {}) == HALF_DONE
 
 
 def test_frozen_shard_counts_once() -> None:
@@ -75,8 +76,8 @@ def test_outage_after_a_migration_changes_neither_shares_nor_progress() -> None:
     seen = {"n1": leader(1, {0: "serving", 1: "serving"}), "n4": None}
 
     assert [share.shards for share in node_shares(VIEW, seen).values()] == [2, 4, 4, 2]
-    assert migration_json(VIEW, seen) is None
-    assert migration_json(VIEW, HALFWAY | {"n4": None}) == {"config": 2, "shards": 2, "arrived": 1}
+    assert migration_json(VIEW, seen, {}) is None
+    assert migration_json(VIEW, HALFWAY | {"n4": None}, {}) == HALF_DONE
 
 
 def test_transfer_that_advances_is_not_stalled_unless_no_shard_ever_arrives() -> None:
@@ -120,8 +121,12 @@ def test_activity_tells_repairs_from_rebalancing() -> None:
 
 
 def test_status_shows_shares_disks_and_progress() -> None:
+    progress = {
+        "n1": NodeProgress(moves=Moves(60, outgoing=((3, 10_000),))),
+        "n4": NodeProgress(moves=Moves(15, incoming=((2, 2_500, 100),))),
+    }
     status = StatusView(
-        Observation(Survey(HALFWAY, {}, VIEW, ())),
+        Observation(Survey(HALFWAY, {}, VIEW, ()), progress),
         [],
         activity=Activity(1, "active", ("replace a replica",), ("create group 3",)),
         disks={"n4:1": NodeDisk(25 * 10**9, 100 * 10**9)},
@@ -134,7 +139,8 @@ def test_status_shows_shares_disks_and_progress() -> None:
     assert {" ".join(line.split()) for line in out.getvalue().splitlines()} >= {
         "repair: replace a replica",
         "rebalancing: create group 3",
-        "migration: 1 of 2 shards done",
+        "migration: 1 of 2 shards done, about 0:01:15 left",
+        "move budget (default 15%): n1 60%, n4 15%",
         "n2 4 1.33x",
         "n4 1 0.33x 75 % of 100.0GB",
     }

@@ -8,7 +8,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.host.pacing import is_optional_move
 from raft.types import GroupId, Member, Membership, NodeId, ReplicaId
-from shardkv.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, COPIES_MAX, PACED_CHANGES_MAX
+from shardkv.limits import (
+    BUSY_CHUNK_BYTES,
+    CHUNK_BYTES_MAX,
+    COPIES_MAX,
+    MOVE_BUDGET_PERCENT,
+    PACED_CHANGES_MAX,
+)
 from shardkv.migration.peers import RPC_SECONDS
 from shardkv.protocol.commands import changes_cursor
 from shardkv.server.move_budget import (
@@ -16,11 +22,12 @@ from shardkv.server.move_budget import (
     BYTE_SECONDS,
     CONTENDED_SECONDS,
     PAUSE_SECONDS_MAX,
-    SHARE,
     MoveBudget,
 )
 from shardkv.server.transfer_source import may_pause
 from shardkv.server.transfer_throttle import IDLE_BATCH_CHUNKS, TransferThrottle
+
+SHARE = MOVE_BUDGET_PERCENT / 100
 
 
 def budget_at(operations_per_second: float) -> MoveBudget:
