@@ -24,6 +24,7 @@ import select
 import socket
 import ssl
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from struct import Struct
@@ -45,6 +46,9 @@ RECHECK_SECONDS: Final = 0.001
 
 If the peer has closed the connection, the caller then knows that the request was not delivered.
 """
+QUIET_SECONDS: Final = 0.15
+QUIET_POLL_SECONDS: Final = 0.025
+"""How long a call waits before it first asks whether to give up, and how often it asks then."""
 LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
 _REPLY_HEAD_BYTES: Final = range(10, 15)
@@ -52,6 +56,10 @@ _REPLY_HEAD_BYTES: Final = range(10, 15)
 _TLS_RECORD_BYTES: Final = 16 * 1024
 
 _connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
+
+
+def _never() -> bool:
+    return False
 
 
 class ConnectionBroken(Exception):
@@ -87,12 +95,20 @@ class BlockingConnection:
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._request_id = 2  # the ID of the latest request; IDs alternate between 1 and 2
+        self._should_give_up: Callable[[], bool] = _never  # of the latest call
         _connections.add(self)
 
-    def call(self, method: str, body: bytes, timeout: float) -> bytes:
-        """Make one call on this thread. Results and errors are those of `Transport.call`."""
+    def call(
+        self, method: str, body: bytes, timeout: float, should_give_up: Callable[[], bool] = _never
+    ) -> bytes:
+        """Make one call on this thread. Results and errors are those of `Transport.call`.
+
+        Args:
+            should_give_up: Asked while the peer is silent. True ends the call with `Unknown`.
+        """
         now = monotonic()
         self.is_reusable = False
+        self._should_give_up = should_give_up
         if now - self.used_at > RECHECK_SECONDS and self._was_closed():
             raise Unreachable(f"{self.address} closed the connection")
         self._request_id = number = 3 - self._request_id
@@ -158,7 +174,7 @@ class BlockingConnection:
                 return
             data = memoryview(data)[sent:]
             self._poll.register(self._socket, select.POLLOUT)
-            if not self._poll.poll(max(deadline - monotonic(), 0) * 1000):
+            if not self._keep_waiting(deadline):
                 raise ConnectionBroken
             self._poll.register(self._socket, select.POLLIN)
 
@@ -181,7 +197,8 @@ class BlockingConnection:
     def _read(self, deadline: float) -> bytes:
         """Wait for data and return it decrypted. It may be empty until a TLS record is complete."""
         left = deadline - monotonic()
-        is_ready = left > 0 and self._poll.poll(left * 1000)
+        wait = left if left < QUIET_SECONDS else QUIET_SECONDS
+        is_ready = left > 0 and (self._poll.poll(wait * 1000) or self._keep_waiting(deadline))
         try:
             # Read even after a timeout: the reply may have come while a slow signal handler ran.
             data = self._socket.recv(_READ_BYTES)
@@ -195,6 +212,15 @@ class BlockingConnection:
         if not data:
             raise ConnectionBroken("the connection was closed")
         return data if self._tls is None else self._decrypt(self._tls, data)
+
+    def _keep_waiting(self, deadline: float) -> bool:
+        """Return whether the socket becomes ready by the deadline, unless the caller gives up."""
+        while (left := deadline - monotonic()) > 0:
+            if self._should_give_up():
+                raise ConnectionBroken("the caller stopped waiting")
+            if self._poll.poll(min(left, QUIET_POLL_SECONDS) * 1000):
+                return True
+        return False
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
         self._incoming.write(data)

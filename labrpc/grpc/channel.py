@@ -10,7 +10,6 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.client import PROBE
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
@@ -27,13 +26,14 @@ from labrpc.limits import (
     RECONNECT_MAX_MILLISECONDS,
     SILENT_INTERVALS_MAX,
 )
+from labrpc.transport import PING
 
 FEED: Final = StreamKind(
     "/labrpc.v1.Channels/Feed",
     lambda hello: wire.Frames(hello=hello).SerializeToString(),
     wire.Hello.FromString,
 )
-_PROBE: Final = wire.Requests(requests=[wire.Request(id=1, method=PROBE)]).SerializeToString()
+_PROBE: Final = wire.Requests(requests=[wire.Request(id=1, method=PING)]).SerializeToString()
 
 log = logging.getLogger(__name__)
 

@@ -31,14 +31,13 @@ from labrpc.limits import (
     METHOD_BYTES_MAX,
     SILENT_INTERVALS_MAX,
 )
+from labrpc.transport import PING
 
 EXCHANGE: Final = StreamKind(
     "/labrpc.v1.Calls/Exchange",
     lambda hello: wire.Requests(hello=hello).SerializeToString(),
     lambda message: wire.Answers.FromString(message).hello,
 )
-PROBE: Final = "ping"
-"""A method that no server has. Every version rejects it at once, and without logging it."""
 
 _DEADLINE_MS_MAX: Final = 2**32 - 1
 _TRANSFER_INTERVALS_MAX: Final = 20  # enough for the largest message at 64 KiB/s
@@ -209,7 +208,7 @@ class CallStream:
             self._silent_intervals += 1
             if self._silent_intervals == 2:
                 probe = next(self._ids)
-                self._unsent[probe] = _Unsent(PROBE, b"", _ENVELOPE_BYTES, 0.0)
+                self._unsent[probe] = _Unsent(PING, b"", _ENVELOPE_BYTES, 0.0)
                 self._send_soon()
         self._opener.disconnect(is_silent=True)
         self._abort(f"{self._address} stopped responding")

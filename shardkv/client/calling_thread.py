@@ -10,8 +10,9 @@ thread makes the *first attempt* of an operation on its own, with three things t
 If one of them is not available, the engine runs the whole operation. If the attempt does not end in
 success or a version mismatch, the engine continues from its outcome (`Operations.resume`), exactly
 as if it had sent the frame itself. Retries, redirects, leader changes, shard moves and their errors
-therefore exist only in the engine. While the leader is saturated, a get may try a follower first
-(`follower_reads.py`).
+therefore exist only in the engine. While a reply is late, the event loop looks for a new leader
+(`engine/leaders.py`), and the attempt ends if it finds one. While the leader is saturated, a get
+may try a follower first (`follower_reads.py`).
 
 Invariants:
 
@@ -28,6 +29,8 @@ Nothing here takes a lock, so a signal handler may call the client in the middle
 """
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
@@ -35,6 +38,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.clock import monotonic
 from labrpc.errors import RpcError, Unknown, Unreachable
+from labrpc.transport import Address
+from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import (
@@ -45,6 +50,7 @@ from shardkv.client.engine.arguments import (
     encode_key,
 )
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.leaders import LATE_SECONDS_MIN
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
@@ -101,6 +107,7 @@ class CallingThread:
         self._seconds = self._engine.resolve_timeout(None)
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = self._engine.shared.tracer, self._engine.shared.contexts
+        self._leaders = self._engine.shared.leaders
         self._threads: set[int] = set()  # Threads that are currently in a call.
         self._inbox = Inbox()
         self._follower_reads = FollowerReads(self._engine.network.rng)
@@ -353,7 +360,10 @@ class CallingThread:
             pending.send_count = 1
             # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
             wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
-            reply = link.decode(batch, connection.call(link.method, frame, wait))
+            is_replaced = partial(self._is_replaced, link.gid, leader, started)
+            reply = link.decode(batch, connection.call(link.method, frame, wait, is_replaced))
+            if (latency := connection.used_at - started) > LATE_SECONDS_MIN:
+                self._call_soon(self._leaders.record_slow_reply, link.gid, latency)
         except (RpcError, BadFrame) as failure:
             reply = failure.with_traceback(None)  # Its stack frames would keep the connection open.
             reply.__context__ = None
@@ -381,6 +391,17 @@ class CallingThread:
                 raise error
         attempt = Attempt(leader, len(frame), reply, monotonic() - started)
         return _Unfinished(link, attempt, started + seconds)
+
+    def _is_replaced(self, gid: GroupId, leader: Address, started: float) -> bool:
+        """Return whether a silent leader has a successor, and have the event loop look for one."""
+        if (waited := monotonic() - started) >= LATE_SECONDS_MIN:
+            transport = self._engine.network.transport
+            self._call_soon(self._leaders.probe_if_late, transport, gid, leader, waited)
+        return waited >= LATE_SECONDS_MIN and self._leaders.known.get(gid, leader) != leader
+
+    def _call_soon(self, function: Callable[..., None], *arguments: object) -> None:
+        with suppress(RuntimeError):  # Another thread has closed the client and its event loop.
+            self._loop.call_soon_threadsafe(function, *arguments)
 
     # On the event loop
 

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
-from shardkv.client.engine.leader_monitor import LeaderMonitor, PollTarget
+from shardkv.client.engine.leaders import Leaders
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
@@ -124,50 +124,36 @@ class _PiggybackedWatch:
 class ChangeFeedPoller:
     """Sends the change feed requests of one client's watches."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._monitor = LeaderMonitor(transport)
+    def __init__(self, transport: Transport, leaders: Leaders) -> None:
+        self._transport, self._leaders = transport, leaders
         self._loop = asyncio.get_running_loop()
         self._piggybacked: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
         """For each long poll in flight, the other watches that share it."""
 
-    async def close(self) -> None:
-        await asyncio.gather(*self._monitor.close(), return_exceptions=True)
-
     async def request(
-        self,
-        to: Address,
-        request: ChangeFeedRequest,
-        timeout: float,
-        members: Sequence[Address] = (),
+        self, to: Address, request: ChangeFeedRequest, timeout: float
     ) -> FeedResponse:
         """Send a request without coalescing it.
 
         If the request does not wait, its response includes every previously acknowledged write.
 
-        Args:
-            members: The group's members, which are asked for the new leader if `to` hangs.
-
         Raises:
             RpcError: The call failed.
             BadFrame: The response is malformed.
         """
-        return await self._poll(
-            to, encode_feed_request(request), timeout, _poll_target(request, members)
-        )
+        return await self._send(to, encode_feed_request(request), request, timeout)
 
-    async def _poll(
-        self, to: Address, body: bytes, timeout: float, target: PollTarget
+    async def _send(
+        self, to: Address, body: bytes, request: ChangeFeedRequest, timeout: float
     ) -> FeedResponse:
-        reply = decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
-        return FeedResponse(reply, target.key, target.is_exact)
+        is_poll = request.wait_ms > 0
+        reply = await self._leaders.call(
+            self._transport, request.gid, to, CHANGE_FEED, body, timeout, is_poll=is_poll
+        )
+        return FeedResponse(decode_feed_reply(reply), request.prefix, request.is_exact)
 
     async def follow(
-        self,
-        to: Address,
-        request: ChangeFeedRequest,
-        timeout: float,
-        deliver: Deliver,
-        members: Sequence[Address] = (),
+        self, to: Address, request: ChangeFeedRequest, timeout: float, deliver: Deliver
     ) -> FeedResponse | None:
         """Keep polling for as long as `deliver` accepts the responses.
 
@@ -180,14 +166,13 @@ class ChangeFeedPoller:
             BadFrame: A response is malformed.
         """
         key = to, encode_feed_request(request)
-        target = _poll_target(request, members)
         others: list[_PiggybackedWatch] = []
         try:
             while (watches := self._piggybacked.get(key)) is None:
                 self._piggybacked[key] = others
                 try:
                     await asyncio.sleep(0)  # Let the consumers process the last response.
-                    response = await self._poll(*key, timeout, target)
+                    response = await self._send(*key, request, timeout)
                 finally:
                     del self._piggybacked[key]
                 accepted = deliver(response)
@@ -214,8 +199,3 @@ class ChangeFeedPoller:
             for piggybacked in others:
                 if not piggybacked.result.done():
                     piggybacked.result.set_result(None)
-
-
-def _poll_target(request: ChangeFeedRequest, members: Sequence[Address]) -> PollTarget:
-    shard = request.positions[0].shards[0]
-    return PollTarget(request.gid, members, shard, request.prefix, request.is_exact)

@@ -241,9 +241,7 @@ class PageFetcher:
         left = (until - started) / (1 if timeout.seconds > CALL_SECONDS else 2)
         method, request = self._encode(frame)
         try:
-            body = await self._network.transport.call(
-                to, method, request, timeout=min(timeout.seconds, left)
-            )
+            body = await self._route.call(gid, to, method, request, min(timeout.seconds, left))
             reply = self._decode(method, body, len(cursors))
         except (RpcError, BadFrame) as error:
             raise_if_final(error)

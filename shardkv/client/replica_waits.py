@@ -252,7 +252,6 @@ class _Wait:
         is_round_over = self._route.on_member_failed(gid, to, members)
         if isinstance(outcome, ReplicaReport) and outcome.leader in members:
             self._route.set_leader(gid, Address(outcome.leader))
-            self._network.set_leader(gid, Address(outcome.leader))
         return RetryAction.REFRESH if is_round_over else RetryAction.RETRY_NOW
 
     def _on_report(

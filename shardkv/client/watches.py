@@ -38,7 +38,7 @@ from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
 from shardkv.client.engine.arguments import check_seconds, encode_key, positive_seconds, to_bytes
 from shardkv.client.engine.attempt_timeout import TRANSFER_SECONDS_MAX, AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route, raise_if_final
-from shardkv.client.engine.leader_monitor import LeaderMoved
+from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import (
     ListOptions,
@@ -490,23 +490,18 @@ class Feed:
             if stage is Stage.FOLLOW:
                 deliver = partial(self._try_deliver, state, gid, to, shards)
                 timeout = seconds + allowed.seconds
-                response = await self._poller.follow(to, request, timeout, deliver, members)
+                response = await self._poller.follow(to, request, timeout, deliver)
                 if response is None:
                     return None
             else:
-                response = await self._poller.request(to, request, allowed.seconds, members)
+                response = await self._poller.request(to, request, allowed.seconds)
                 allowed.record_response(self._loop.time() - started)
             reply = response.reply
             if reply.status is Status.ANSWERED and not _covers_shards(reply, shards):
                 raise BadFrame("the response covers different shards than the request")
         except LeaderMoved as moved:
             self._route.failure = f"{to}: {moved}"
-            if moved.leader is not None:
-                self._route.set_leader(gid, moved.leader)
-            if moved.leader not in members:
-                await self._context.network.view(True, False)
-            if moved.leader is None:
-                await self._on_member_failed(view, gid, shards, to, members)
+            self._route.set_leader(gid, moved.leader)
             return None
         except (RpcError, BadFrame) as error:
             raise_if_final(error)
@@ -521,8 +516,6 @@ class Feed:
             self._route.set_leader(gid, to)
             self._backoffs[gid].reset()
             self._route.failure = ""
-            if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
-                self._context.network.set_leader(gid, to)
             return response
         self._route.failure = f"{to} is not the leader of group {gid}"
         leader = Address(reply.leader)
@@ -774,7 +767,9 @@ class Watches:
     ) -> None:
         self._transport = None if new_transport is None else new_transport()
         self._context = context
-        self._poller = ChangeFeedPoller(self._transport or context.network.transport)
+        self._poller = ChangeFeedPoller(
+            self._transport or context.network.transport, context.network.leaders
+        )
         self._seconds = seconds
         self._feeds: list[Feed] = []
         self._closed = False
@@ -812,6 +807,5 @@ class Watches:
             else:
                 feed.fail(failure)
         await asyncio.gather(*[feed.finished() for feed in self._feeds])
-        await self._poller.close()
         if self._transport is not None:
             await self._transport.close()

@@ -141,7 +141,7 @@ class NodeView:
         if view is None:
             return None
         gid = view.config.shards[self._routing(key)]
-        leader = self._network.leader(gid)
+        leader = self._network.leaders.known.get(gid)
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
         finished: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
         peeks = [

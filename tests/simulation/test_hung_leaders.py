@@ -6,7 +6,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from labrpc.sim.network import Faults
+from labrpc.transport import PING
 from shardkv.client.clerk import Clerk
+from shardkv.protocol.change_feed import CHANGE_FEED
+from shardkv.protocol.kv import KV
 from simulator.cluster import SimCluster
 from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.seeds import some
@@ -123,16 +126,17 @@ def test_a_large_write_does_not_mistake_a_hung_leader_for_a_slow_link(how: str) 
 
 
 def measured(during: Callable[[World, Clerk], Awaitable[None]]) -> int:
-    """Return the number of change-feed calls of 20 idle watches while `during` runs."""
+    """Return the number of polls, pings and probes of 20 idle watches while `during` runs."""
 
     async def scenario(world: World) -> int:
         kv, calls = client(world), world.cluster.network.counts.calls_by_method
         watches = [await kv.watch(f"{number}/") for number in range(20)]
         await asyncio.sleep(2)
-        before = calls["news"]
+        methods = CHANGE_FEED, PING, KV
+        before = sum(calls[method] for method in methods)
         await during(world, kv)
         assert not any(watch.failure for watch in watches)
-        return calls["news"] - before
+        return sum(calls[method] for method in methods) - before
 
     return run_with_gateways(scenario, gateways=0)
 

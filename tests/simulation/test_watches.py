@@ -15,6 +15,7 @@ from shardctrler.types import ShardId
 from shardkv.client import watches
 from shardkv.client.change_feed import ChangeFeedPoller
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.leaders import Leaders
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
@@ -281,7 +282,7 @@ def test_only_long_polls_are_coalesced() -> None:
 
     async def main() -> None:
         leader = Leader()
-        questions = ChangeFeedPoller(leader)  # type: ignore[arg-type]
+        questions = ChangeFeedPoller(leader, Leaders(lambda _: (), lambda: None))
         to, place = Address("n1:1"), WatchPosition((ShardId(0),), ShardPosition(1, 1))
         for wait_ms, applied in ((0, [1, 2, 3]), (1_000, [4, 4, 4])):
             question = ChangeFeedRequest(GroupId(1), 1, wait_ms, b"", False, (place,))

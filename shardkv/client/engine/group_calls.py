@@ -14,6 +14,7 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
 from shardkv.access.rules import from_rpc_refusal
+from shardkv.client.engine.leaders import Leaders
 from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.errors import InvalidArgument
 from shardkv.types import Answer, Code
@@ -29,10 +30,6 @@ async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
             raise outcome
         results.append(outcome)
     return results
-
-
-def _ignore_leader(gid: GroupId, leader: Address) -> None:
-    """Do nothing. This is the default for `Network.set_leader`."""
 
 
 def raise_if_final(error: Exception) -> None:
@@ -55,11 +52,9 @@ class Network(NamedTuple):
     Its arguments are whether to refresh the view first, and whether the read may be stale.
     """
     members: Callable[[View, GroupId], Sequence[Address]]
-    leader: Callable[[GroupId], Address | None]
+    leaders: Leaders
     outage: Callable[[], str] = str
     """Describes the unavailable nodes, or returns "". Called whenever no replica responded."""
-    set_leader: Callable[[GroupId, Address], None] = _ignore_leader
-    """Tells the client which node leads a group, so that its next request avoids a hung node."""
 
 
 class Route:
@@ -80,7 +75,8 @@ class Route:
         self.failure = ""
         self._network = network
         self._prefer_leader = prefer_leader
-        self._leaders: dict[GroupId, Address] = {}  # Leaders learned through this route.
+        self._leaders = network.leaders
+        self._avoided: dict[GroupId, Address] = {}  # Leaders that could not serve this route.
         self._round_robin: dict[GroupId, int] = {}  # Round-robin position in each group.
 
     def apply_view(self, view: View) -> None:
@@ -112,29 +108,42 @@ class Route:
 
     def pick_member(self, gid: GroupId, members: Sequence[Address]) -> Address:
         """Return the leader if it is known and responsive, or else the next member in turn."""
-        leader = self._leaders.get(gid)
-        if leader is None and self._prefer_leader and gid not in self._round_robin:
-            leader = self._network.leader(gid)
-        if leader is not None and leader in members:
+        leader = self._leaders.known.get(gid) if self._prefer_leader else None
+        if leader is not None and leader in members and leader != self._avoided.get(gid):
             return leader
         if gid not in self._round_robin:
             self._round_robin[gid] = self._network.rng.randrange(len(members))
         return members[self._round_robin[gid] % len(members)]
 
+    def call(
+        self, gid: GroupId, to: Address, method: str, body: bytes, timeout: float
+    ) -> Awaitable[bytes]:
+        """Call a member. If it was meant to be the leader, a failover interrupts the call."""
+        transport = self._network.transport
+        if self._prefer_leader and self._leaders.known.get(gid, to) == to:
+            return self._leaders.call(transport, gid, to, method, body, timeout)
+        return transport.call(to, method, body, timeout=timeout)
+
     def set_leader(self, gid: GroupId, leader: Address) -> None:
-        """Record the leader of a group."""
-        self._leaders[gid] = leader
+        """Record the leader of a group, for this route and for the rest of the client."""
+        self._leaders.known[gid] = leader
+        self._avoided.pop(gid, None)
 
     def rotate_member(self, gid: GroupId) -> None:
-        """Advance to the group's next replica."""
+        """Advance to the group's next replica, even if the leader is known."""
+        if (leader := self._leaders.known.get(gid)) is not None:
+            self._avoided[gid] = leader
         self._round_robin[gid] = self._round_robin.get(gid, 0) + 1
 
     def on_member_failed(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
         """Advance past a member that failed, and return whether all members have been tried."""
-        self._leaders.pop(gid, None)
+        leader = self._leaders.known.get(gid, to)
+        if self._prefer_leader and leader in members and leader not in (to, self._avoided.get(gid)):
+            return False  # The group has another leader by now.
         if gid not in self._round_robin and to in members:
             self._round_robin[gid] = members.index(to)
         self.rotate_member(gid)
+        self._leaders.forget(gid, to)
         return self._round_robin[gid] % len(members) == 0
 
     def on_group_unresponsive(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:

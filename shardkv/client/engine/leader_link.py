@@ -1,12 +1,11 @@
 """The client's link to a group's leader: batching, leader discovery and retries.
 
-The link remembers the leader from the last response. It follows the leader hint in a rejection, and
-tries the next member after a timeout. Every failure except a plain redirect triggers a backoff with
-full jitter.
+The link sends to the leader that the client last heard of (`leaders.py`). It follows the leader
+hint in a rejection, and tries the next member after a timeout. A failure triggers a backoff with
+full jitter, unless another leader is known.
 """
 
-import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -21,10 +20,9 @@ from shardkv.client.engine.attempt_timeout import (
 )
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.shared_state import SharedState
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
 from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
-from shardkv.protocol import command_codec
-from shardkv.protocol.commands import OpenSession
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -55,8 +53,6 @@ timeout keeps growing.
 """
 LARGE_FRAME_BYTES: Final = 64 * KIB
 """The size from which a frame's latency may be due to the link's throughput."""
-PROBE_INTERVAL_SECONDS: Final = 0.25
-"""Interval at which the other members are asked for the leader while a large frame is overdue."""
 TRACE_BYTES: Final = 64
 """Size of a traceparent and its index in a frame, rounded up."""
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - FRAME_HEAD_BYTES - TRACES_MAX * TRACE_BYTES
@@ -114,7 +110,6 @@ class LeaderLink(Link[Pending]):
     it is passed to `enqueue`. `TransactionLink` extends this class for transactions.
 
     Args:
-        contexts: The W3C `traceparent` of each traced operation. Usually empty.
         method: The RPC method. A node that does not support it rejects the whole frame.
     """
 
@@ -124,13 +119,13 @@ class LeaderLink(Link[Pending]):
         transport: Transport,
         rng: Random,
         callbacks: LinkCallbacks,
-        contexts: Mapping[Pending, str],
+        shared: SharedState,
         method: str = KV,
     ) -> None:
         super().__init__(gid, transport, rng, callbacks)
         self.method = method
-        self._contexts = contexts
-        self._leader: Address | None = None
+        self._contexts = shared.contexts
+        self._leaders = shared.leaders
         self._round_robin = 0  # Round-robin position while the leader is unknown.
         self._redirects = 0
         self._rng = rng
@@ -148,26 +143,17 @@ class LeaderLink(Link[Pending]):
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
 
     @property
-    def leader(self) -> Address | None:
-        """The leader according to the last response, or None if it is unknown."""
-        return self._leader
-
-    @property
     def members(self) -> Sequence[Address]:
         """The client addresses of the group's members."""
         return self._members
 
     def ready_leader(self) -> Address | None:
         """Return the leader, or None if it is unknown or the link is backing off."""
-        return self._leader if self._backoff_timer is None else None
+        return self._leaders.known.get(self.gid) if self._backoff_timer is None else None
 
     def may_be_slow(self, size: int) -> bool:
         """Return whether an operation of this size may not arrive within an ordinary timeout."""
         return not 0 < 2 * size * self._seconds_per_byte < CALL_SECONDS
-
-    def set_leader(self, leader: Address) -> None:
-        """Send the next frames to this node, which another request found to be the leader."""
-        self._leader = leader
 
     def set_members(self, members: Sequence[Address], config_number: int) -> None:
         """Update the client addresses of the group's members from the latest configuration."""
@@ -175,8 +161,8 @@ class LeaderLink(Link[Pending]):
         if tuple(members) != self._members:
             self._members = tuple(members)
             self._round_robin = 0
-            if self._leader not in self._members:
-                self._leader = None
+            if self._leaders.known.get(self.gid) not in self._members:
+                self._leaders.known.pop(self.gid, None)
         self._schedule_flush()
 
     # Batching
@@ -190,7 +176,7 @@ class LeaderLink(Link[Pending]):
         while self._queue and self._can_send():
             if batch := self._next_batch():
                 self._frames += 1
-                to = self._leader or self._members[self._round_robin % len(self._members)]
+                to = self._leaders.known.get(self.gid) or self._member_in_turn()
                 self._send(to, self._exchange(to, batch))
 
     def _is_gathering(self) -> bool:
@@ -310,6 +296,11 @@ class LeaderLink(Link[Pending]):
         elif isinstance(outcome, Refused):
             self._any_responded = True
             self._on_refused(to, batch, outcome)
+        elif self._leaders.known.get(self.gid, to) != to:  # The group has another leader by now.
+            self.failure = with_address(to, outcome)
+            for pending in batch:
+                pending.maybe_sent |= not isinstance(outcome, Unreachable)
+            self._requeue(batch)
         else:
             self.failure = with_address(to, outcome)
             if not isinstance(outcome, Unreachable):
@@ -323,7 +314,7 @@ class LeaderLink(Link[Pending]):
         """Continue with an operation after a calling thread's attempt."""
         self.handle_attempt([pending], attempt)
         if attempt.frame_bytes >= LARGE_FRAME_BYTES and isinstance(attempt.outcome, Unknown):
-            self._leader = self._leader or attempt.to  # The link may be slow; `_upload` finds out.
+            self._leaders.known.setdefault(self.gid, attempt.to)  # The link may just be slow.
         self._schedule_flush()
 
     def _on_no_reply(self, batch: Sequence[Pending], frame_bytes: int, elapsed: float) -> None:
@@ -359,58 +350,33 @@ class LeaderLink(Link[Pending]):
         """Return whether the batch contains reads, whose response may be large."""
         return any(pending.op is None for pending in batch)
 
-    async def _call(
+    def _call(
         self, to: Address, frame: bytes, batch: Sequence[Pending], timeout: float
-    ) -> bytes:
+    ) -> Awaitable[bytes]:
         if len(frame) >= LARGE_FRAME_BYTES:
-            return await self._upload(to, frame, batch, timeout)
-        return await self._transport.call(to, self.method, frame, timeout=timeout)
+            return self._upload(to, frame, batch, timeout)
+        if len(self._members) == 1:
+            return self._transport.call(to, self.method, frame, timeout=timeout)
+        return self._leaders.call(self._transport, self.gid, to, self.method, frame, timeout)
 
     async def _upload(
         self, to: Address, frame: bytes, batch: Sequence[Pending], timeout: float
     ) -> bytes:
-        """Send a large frame, and allow for a slow link unless the group has another leader.
-
-        A retry would only queue behind the frame.
-        """
+        """Send a large frame, and allow for a slow link, where a retry would queue behind it."""
         self._upload_bytes += len(frame)
         timeout += 2 * self._upload_bytes / SLOW_LINK_BYTES
-        limit = asyncio.timeout(None)
-        monitor = self._loop.create_task(self._expire_on_failover(limit, to, batch))
         try:
-            async with limit:
-                return await self._transport.call(to, self.method, frame, timeout=timeout)
-        except TimeoutError:
-            raise Unknown(f"no response from {to}") from None
+            return await self._leaders.call(
+                self._transport,
+                self.gid,
+                to,
+                self.method,
+                frame,
+                timeout,
+                is_abandoned=lambda: all(pending.future.done() for pending in batch),
+            )
         finally:
             self._upload_bytes -= len(frame)
-            monitor.cancel()
-
-    async def _expire_on_failover(
-        self, limit: asyncio.Timeout, to: Address, batch: Sequence[Pending]
-    ) -> None:
-        """Expire `limit` when another member confirms that it leads, or no caller is waiting."""
-        await asyncio.sleep(CALL_SECONDS)
-        # This needs no permission for a key, and only a new leader executes it.
-        probe = self.encode((), [command_codec.encode(OpenSession(batch[0].shard))])
-        while not all(pending.future.done() for pending in batch):
-            if others := [member for member in self._members if member != to]:
-                leader = await self._ask_for_leader(self._rng.choice(others), probe)
-                if leader and leader != to and await self._ask_for_leader(leader, probe) == leader:
-                    self._leader = leader
-                    break
-            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
-        limit.reschedule(self._loop.time())
-
-    async def _ask_for_leader(self, member: Address, probe: bytes) -> Address | None:
-        try:
-            body = await self._transport.call(member, KV, probe, timeout=CALL_SECONDS)
-            reply = decode_reply(body)
-        except (RpcError, BadFrame):
-            return None
-        if reply.leader is not None:
-            return Address(reply.leader.address)
-        return member if reply.status is _ANSWERED else None
 
     def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, latency: float) -> None:
         match reply.status:
@@ -466,7 +432,7 @@ class LeaderLink(Link[Pending]):
             self.failure = f"{to}: lost leadership of group {self.gid}"
             self._follow_leader_hint(to, reply.leader)
             return
-        self._leader = to
+        self._leaders.known[self.gid] = to
         self._redirects = self._quick_retries = 0
         if busy:
             self.failure = f"{to}: group {self.gid} has too many uncommitted writes"
@@ -531,23 +497,27 @@ class LeaderLink(Link[Pending]):
         if hint is None or hint == to:
             self._rotate_member(to)
             return
-        if self._leader in (None, to):
-            self._leader = hint
+        if self._leaders.known.get(self.gid, to) == to:
+            self._leaders.known[self.gid] = hint
         self._redirects += 1
         if self._redirects > _REDIRECTS_MAX:  # Two members may each name the other as leader.
             self._redirects = 0
             self._back_off()
 
+    def _member_in_turn(self) -> Address:
+        return self._members[self._round_robin % len(self._members)]
+
     def _rotate_member(self, failed: Address) -> None:
         members = self._members
-        if self._leader == failed or (
-            self._leader is None and members and members[self._round_robin % len(members)] == failed
-        ):
-            self._leader = None
+        if members and self._leaders.known.get(self.gid, self._member_in_turn()) == failed:
+            self._leaders.forget(self.gid, failed)
             # Advance even if the leader failed: the member that named it may be stale.
-            self._round_robin += 1
-            if members and self._round_robin % len(members) == 0:
-                self._report_failed_round()
+            for _ in members:
+                self._round_robin += 1
+                if self._round_robin % len(members) == 0:
+                    self._report_failed_round()
+                if self._member_in_turn() != failed:  # A hung node would cost another timeout.
+                    break
         if self._quick_retries == QUICK_RETRIES:
             self._back_off()
         elif self._backoff_timer is None:

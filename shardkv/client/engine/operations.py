@@ -173,9 +173,8 @@ class Operations:
             rng,
             self._get_view,
             members_of,
-            self._leader,
+            shared.leaders,
             self._cluster_view.describe_any_outage,
-            self._set_leader,
         )
         self._sessions: dict[ShardId, ShardSessions] = {}
         self._parked: dict[ShardId, _Parked] = {}
@@ -219,7 +218,7 @@ class Operations:
         for replica_link in self._replica_links.values():
             self._closing_tasks += replica_link.close()
         if self._owns_view:
-            self._closing_tasks += self._cluster_view.close()
+            self._closing_tasks += self._cluster_view.close() + self.shared.leaders.close()
         for parked in self._parked.values():
             if parked.timer is not None:
                 parked.timer.cancel()
@@ -451,7 +450,7 @@ class Operations:
 
         Returns:
             None if the engine is closed or overloaded, or knows no leader. Also None for a write
-            that may be slow, because a waiting thread cannot check for a failover.
+            that may be slow, because only the engine allows for a slow link.
         """
         view, routing = self._cluster_view.view, self._cluster_view.routing
         if view is None or routing is None or self._closed:
@@ -517,7 +516,7 @@ class Operations:
             return None
         if finished.op is not None and (sessions := self._sessions.get(finished.shard)) is not None:
             sessions.lend(self._loop.time())
-        return self._leader(self._redirects.target_group(config, finished.shard))
+        return self.shared.leaders.known.get(self._redirects.target_group(config, finished.shard))
 
     def _use_lent_session(self, shard: ShardId) -> None:
         """Give the lent session to the waiting writes, because the shard cannot open another."""
@@ -733,7 +732,7 @@ class Operations:
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
         link = self._links[gid] = self._link_class(
-            gid, self._transport, self._rng, self._callbacks, self._contexts, self.method
+            gid, self._transport, self._rng, self._callbacks, self.shared, self.method
         )
         link.set_members(*self._members(gid))
         return link
@@ -773,13 +772,6 @@ class Operations:
         if self._cluster_view.routing is None and asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()
         return await self._cluster_view.get_routing(self.resolve_timeout(timeout))
-
-    def _leader(self, gid: GroupId) -> Address | None:
-        return self._links[gid].leader if gid in self._links else None
-
-    def _set_leader(self, gid: GroupId, leader: Address) -> None:
-        if not self._closed:
-            (self._links.get(gid) or self._new_link(gid)).set_leader(leader)
 
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
         """Return a group's members and the number of the configuration that lists them."""

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from labrpc.transport import Transport
 from shardkv.client.engine.cluster_view import ClusterView
+from shardkv.client.engine.leaders import Leaders
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import Overloaded
 
@@ -49,10 +50,11 @@ class Tracer(Protocol):
 
 
 class SharedState:
-    """One client's cluster view, in-flight budget and tracing hook."""
+    """One client's cluster view, known leaders, in-flight budget and tracing hook."""
 
     def __init__(self, view: ClusterView, tracer: Tracer | None) -> None:
         self.view = view
+        self.leaders = Leaders(view.members, view.refresh)
         self.budget = Budget()
         self.tracer = tracer
         self.new_transport: Callable[[], Transport] | None = None

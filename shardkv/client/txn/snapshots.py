@@ -32,6 +32,7 @@ from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Address
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
 from shardkv.client.txn.coordinator import (
     PREPARE_SECONDS,
@@ -155,16 +156,20 @@ async def read_in_one_frame(
     if others:
         return IncompleteReason.NEEDS_SPLIT
     members = network.members(view, gid) if gid != NO_GROUP else ()
-    to = network.leader(gid) or (members[0] if members else None)
+    to = network.leaders.known.get(gid) or (members[0] if members else None)
     if to is None:
         return IncompleteReason.TRANSIENT
     frame = encode_frame(gid, view.config.number, [Get(key) for key in keys])
     retries = 0
     while loop.time() < until:
         try:
-            left = until - loop.time()
-            body = await network.transport.call(to, KV, frame, timeout=min(CALL_SECONDS, left))
-            reply = decode_reply(body)
+            left = min(CALL_SECONDS, until - loop.time())
+            reply = decode_reply(
+                await network.leaders.call(network.transport, gid, to, KV, frame, left)
+            )
+        except LeaderMoved as moved:
+            to = moved.leader
+            continue
         except Unknown:  # The response may be too large ever to arrive in time.
             return IncompleteReason.NEEDS_SPLIT
         except (RpcError, BadFrame):

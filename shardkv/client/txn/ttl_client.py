@@ -15,7 +15,7 @@ from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Address
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
-from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, PollTarget
+from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.transaction import TransactionPending
@@ -214,7 +214,7 @@ class TtlLink(TransactionLink):
             result = reply.results[at]
             if isinstance(result, Answer) and result.code is Code.OK:
                 self._on_result(self.gid, batch[at], result)
-                self._leader = to
+                self._leaders.known[self.gid] = to
 
     def close(self) -> list["asyncio.Task[None]"]:
         for call in self._renewal_calls:
@@ -255,11 +255,9 @@ class TtlClient:
         self.engine = engine
         self._loop = asyncio.get_running_loop()
         self._lock_polls = 0  # Number of long polls in flight.
-        self._monitor = LeaderMonitor(engine.network.transport)
 
     async def close(self) -> None:
         await self.engine.close()
-        await asyncio.gather(*self._monitor.close(), return_exceptions=True)
 
     async def write(
         self,
@@ -325,8 +323,7 @@ class TtlClient:
             return QueueStatus.UNKNOWN
         shard = routing(key)
         gid = self.engine.locate([shard])[shard]
-        leader = network.leader(gid)
-        target = PollTarget(gid, cluster.members(gid), shard, prefix, False)
+        leader = network.leaders.known.get(gid)
         until = self._loop.time() + seconds
         self._lock_polls += 1
         try:
@@ -335,12 +332,12 @@ class TtlClient:
                 body = encode_queue(QueueRequest(gid, view.config.number, wait_ms, prefix, key))
                 timeout = wait_ms / 1000 + RESPONSE_SECONDS
                 try:
-                    reply = await self._monitor.poll(leader, QUEUE, body, timeout, target)
+                    reply = await network.leaders.call(
+                        network.transport, gid, leader, QUEUE, body, timeout, is_poll=True
+                    )
                     return decode_queue_status(reply)
                 except LeaderMoved as moved:
                     leader = moved.leader if self._loop.time() < until else None
-                    if leader is not None:
-                        network.set_leader(gid, leader)
                 except (RpcError, BadFrame):
                     break
             return QueueStatus.UNKNOWN

@@ -21,6 +21,7 @@ from shardctrler.types import (
     View,
 )
 from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.leaders import Leaders
 from shardkv.client.listing import ListOptions, Lists, PageFetcher, ReadArguments, Scan
 from shardkv.client.selection import select
 from shardkv.consistency import reading
@@ -130,7 +131,10 @@ class Store:
         def members(view: View, gid: GroupId) -> Sequence[Address]:
             return [Address(member.address) for member in view.directory.members(gid)]
 
-        return Network(self, self.rng, self._view, members, lambda gid: self.leader)  # type: ignore[arg-type]
+        leaders = Leaders(lambda _: (), lambda: None)
+        if self.leader is not None:
+            leaders.known |= dict.fromkeys(self.view.config.groups, self.leader)
+        return Network(self, self.rng, self._view, members, leaders)
 
     def pages(
         self, consistency: str = "linearizable", max_age: float | None = None, timeout: float = 5.0

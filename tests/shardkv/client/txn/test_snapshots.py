@@ -13,6 +13,7 @@ from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
 from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.leaders import Leaders
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.snapshots import IncompleteReason, read_in_one_frame
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
@@ -56,7 +57,7 @@ def read(group: Group, *owners: GroupId, seconds: float = 1.0) -> list[Row] | In
             Random(1),
             known,
             lambda *_: MEMBERS,
-            lambda _: None,  # type: ignore[arg-type]
+            Leaders(lambda _: MEMBERS, lambda: None),
         )
         until = asyncio.get_running_loop().time() + seconds
         return await read_in_one_frame(network, lambda key: ShardId(int(key)), KEYS, until)

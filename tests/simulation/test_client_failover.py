@@ -1,0 +1,199 @@
+"""Tests that every kind of call finds a new leader promptly, and leaves a slow one alone."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import pytest
+
+from labrpc.sim.chance import RngStreams
+from labrpc.sim.loop import run
+from labrpc.sim.network import Faults
+from shardkv.client.clerk import Clerk
+from shardkv.errors import OutcomeUnknown
+from shardkv.types import KEEP, Put
+from shardkv.util.backoff import BACKOFF_SECONDS_MAX
+from simulator.cluster import SimCluster
+from simulator.node import SimNode
+from tests.support.seeds import some
+
+NOTICE_SECONDS = 0.1
+"""How long after the election a waiting call may finish."""
+PROBE_DELAY_SECONDS = 0.15
+"""How long a call waits for its reply before the client looks for another leader."""
+CALL_SECONDS = 0.05
+"""How long a call may take once any other call of its client has found the new leader."""
+
+
+async def list_keys(kv: Clerk) -> None:
+    assert [row.key async for row in kv.list("fixed/")] == [b"fixed/a"]
+
+
+async def lock_and_release(kv: Clerk) -> None:
+    async with kv.lock("job"):
+        pass
+
+
+CALLS: dict[str, Callable[[Clerk], Awaitable[object]]] = {
+    "get": lambda kv: kv.get("key"),
+    "append": lambda kv: kv.append("log", "x"),
+    "large put": lambda kv: kv.put("large", bytes(100_000)),
+    "put with a TTL": lambda kv: kv.put("ttl", "v", ttl=600),
+    "put that keeps a TTL": lambda kv: kv.put("ttl", "v", ttl=KEEP),
+    "add": lambda kv: kv.add("counter"),
+    "transaction": lambda kv: kv.txn([], [Put("a", "1"), Put("b", "2")]),
+    "snapshot": lambda kv: kv.snapshot(["a", "b"]),
+    "list": list_keys,
+    "count": lambda kv: kv.count("fixed/"),
+    "delete_prefix": lambda kv: kv.delete_prefix("{gone}/"),
+    "lock": lock_and_release,
+}
+
+
+async def start(seed: str) -> tuple[SimCluster, Clerk]:
+    cluster = SimCluster(RngStreams(seed), nodes=3, groups=1, nshards=4)
+    kv, _ = await cluster.bootstrap()
+    await kv.put("fixed/a", "v")
+    return cluster, kv
+
+
+def leader_of(cluster: SimCluster) -> SimNode:
+    leader = cluster.leader(cluster.gids[0])
+    assert leader is not None
+    return leader
+
+
+def fail_leader(cluster: SimCluster, how: str) -> SimNode:
+    leader = leader_of(cluster)
+    others = [node.address for node in cluster.nodes.values() if node is not leader]
+    if how == "pause":
+        leader.pause()
+    else:
+        clients = cluster.client_addresses if how == "unplug" else []
+        cluster.network.isolate(leader.address, [*others, *clients])
+    return leader
+
+
+async def seconds_of(call: Awaitable[object]) -> float:
+    started = asyncio.get_running_loop().time()
+    await call
+    return asyncio.get_running_loop().time() - started
+
+
+async def election(cluster: SimCluster, old: SimNode) -> None:
+    while True:
+        servers = cluster.servers(cluster.gids[0])
+        if any(each.rsm.is_leader and each.leader().node != old.address for each in servers):
+            return
+        await asyncio.sleep(0.002)
+
+
+@pytest.mark.parametrize(
+    ("first", "how", "seed"),
+    some(
+        [
+            (first, how, seed)
+            for seed in range(4)
+            for how in ("pause", "unplug", "cut from peers")
+            for first in CALLS
+        ],
+        quick=len(CALLS),
+    ),
+)
+def test_a_client_pays_for_a_failover_once(first: str, how: str, seed: int) -> None:
+    async def main() -> None:
+        rng = Random(f"{first}/{how}/{seed}")
+        cluster, kv = await start(f"{first}/{how}/{seed}")
+        for call in CALLS.values():
+            await call(kv)
+        await asyncio.sleep(rng.uniform(0, 0.1))
+
+        old = fail_leader(cluster, how)
+        elected, waited = await asyncio.gather(
+            seconds_of(election(cluster, old)), seconds_of(CALLS[first](kv))
+        )
+
+        # After a split vote, the first attempt has timed out and the client may be backing off.
+        backoff = BACKOFF_SECONDS_MAX if elected > 1 else 0
+        assert waited < max(elected, PROBE_DELAY_SECONDS) + NOTICE_SECONDS + backoff
+        later = {
+            name: await seconds_of(CALLS[name](kv)) for name in rng.sample([*CALLS], len(CALLS))
+        }
+        assert {name: each for name, each in later.items() if each > CALL_SECONDS} == {}
+        assert await kv.get("log") == b"x" * (2 + (first == "append"))
+        assert await kv.get("counter") == b"%d" % (2 + (first == "add"))
+
+    run(main())
+
+
+@pytest.mark.parametrize("seed", some(range(8)))
+def test_a_client_that_only_lists_waits_for_a_hung_node_once(seed: int) -> None:
+    async def main() -> None:
+        cluster, _ = await start(f"lists/{seed}")
+        reader, _ = cluster.client()
+        await list_keys(reader)
+        await election(cluster, fail_leader(cluster, "pause"))
+
+        total = sum([await seconds_of(list_keys(reader)) for _ in range(20)])
+
+        assert total < PROBE_DELAY_SECONDS + 2 * NOTICE_SECONDS
+
+    run(main())
+
+
+@pytest.mark.parametrize("delay", [0.1, 0.3])
+def test_a_distant_leader_gets_each_write_once_and_few_probes(delay: float) -> None:
+    async def main() -> None:
+        cluster, kv = await start("distant")
+        await kv.append("log", "x")
+        leader, counts = leader_of(cluster), cluster.network.counts
+        slow = Faults(delay_seconds_min=delay, delay_seconds_max=delay)
+        for node in cluster.nodes.values():
+            cluster.network.set_faults(slow, node.address, cluster.client_addresses[0])
+            cluster.network.set_faults(slow, cluster.client_addresses[0], node.address)
+        (server,) = [each for each in cluster.servers(cluster.gids[0]) if each.rsm.is_leader]
+        operations, calls = server.operation_count, counts.calls_by_method["kv"]
+
+        for _ in range(50):
+            await kv.append("log", "x")
+
+        assert leader_of(cluster) is leader
+        assert server.operation_count - operations == 50
+        assert counts.calls_by_method["kv"] - calls <= 50 + 15
+
+    run(main())
+
+
+def test_probes_write_nothing_and_slow_down_during_a_long_outage() -> None:
+    async def main() -> None:
+        cluster, kv = await start("outage")
+        await kv.put("key", "old")
+        leader = fail_leader(cluster, "pause")
+        next(node for node in cluster.nodes.values() if node is not leader).pause()
+        calls = cluster.network.counts.calls_by_method
+        write = asyncio.ensure_future(kv.put("key", "new", timeout=20))
+        await asyncio.sleep(9)
+        before = calls["kv"]
+
+        with pytest.raises(OutcomeUnknown):
+            await write
+
+        assert calls["kv"] - before < 10 * 11
+
+    run(main())
+
+
+def test_a_probe_that_finds_the_leader_adds_no_log_entry() -> None:
+    async def main() -> None:
+        cluster, kv = await start("entries")
+        await kv.get("key")
+        await election(cluster, fail_leader(cluster, "pause"))
+        await asyncio.sleep(0.5)
+        servers = cluster.servers(cluster.gids[0])
+        before = max(each.replica.applied for each in servers)
+
+        assert await seconds_of(kv.get("key")) < PROBE_DELAY_SECONDS + NOTICE_SECONDS
+
+        assert max(each.replica.applied for each in servers) == before
+
+    run(main())
