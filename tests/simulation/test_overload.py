@@ -18,6 +18,7 @@ from raft.host.rsm import ReplicatedStateMachine
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import ShardSessions
 from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.protocol.kv import KV
 from shardkv.server.group import GroupServer
 from simulator.cluster import SimCluster
 from simulator.history import History
@@ -100,11 +101,11 @@ def test_abandoned_requests_stop_opening_sessions(
     if not mended:
         monkeypatch.setattr(ShardSessions, "on_waiter_finished", lambda self: None)
 
-    assert (run(count_abandoned_entries()) == 0) is mended
+    assert (run(count_abandoned_requests()) == 0) is mended
 
 
-async def count_abandoned_entries() -> int:
-    """Count the entries that a group accepts long after all of its clients have timed out."""
+async def count_abandoned_requests() -> int:
+    """Count the requests that a group gets long after all of its clients have timed out."""
     cluster = SimCluster(RngStreams("crowd"), nodes=3, groups=1, nshards=4)
     await cluster.start()
     (gid,) = cluster.gids
@@ -116,15 +117,12 @@ async def count_abandoned_entries() -> int:
         node.drive.sync_seconds = 6.0  # Longer than the timeout of any attempt.
 
     await asyncio.gather(*[impatient(clerk) for clerk in clerks])
-    await asyncio.sleep(30.0)
-    leader = cluster.leader(gid)
-    assert leader is not None and leader.host is not None
-    log = leader.host.replicas[gid].core.log
-    before = log.last.index
-    await asyncio.sleep(30.0)
+    await asyncio.sleep(5.0)
+    before = cluster.network.counts.calls_by_method[KV]
+    await asyncio.sleep(10.0)
     for clerk in clerks:
         await clerk.close()
-    return log.last.index - before
+    return cluster.network.counts.calls_by_method[KV] - before
 
 
 async def impatient(clerk: Clerk) -> None:

@@ -71,7 +71,7 @@ def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> No
             await clerk.put(rng.choice(one), "x")
 
         for act in (put, transact):  # warm up to open sessions
-            await took(act, clients, 4)
+            await took(act, clients, 10)
         return median(await took(transact, clients, 10)) / median(await took(put, clients, 10))
 
     assert run(main(), seed="two groups") < 2.3

@@ -26,8 +26,9 @@ from shardctrler.types import (
     View,
     next_config,
 )
+from shardkv.limits import SHARDS_MAX
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Configure, Drop, Freeze, Install
+from shardkv.protocol.commands import Configure, Drop, Freeze, Install, OpenSession
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -35,6 +36,7 @@ from shardkv.protocol.kv import (
     Frame,
     Get,
     Leader,
+    Proposal,
     Reply,
     Result,
     Status,
@@ -126,7 +128,7 @@ class FakeStore:
         self.fates: deque[Fate | None] = deque()
         self.frames: list[tuple[str, Frame]] = []
         self.bodies: list[bytes] = []
-        self.queries = 0
+        self.queries = self.probes = 0
         self.controller_up = True
         self.values_a_reply: int | None = None
         """The maximum number of get results per reply, or None for no limit."""
@@ -203,6 +205,9 @@ class FakeStore:
             frame = decode_frame(body)
         except BadFrame as bad:
             raise Refused("INVALID_ARGUMENT", str(bad)) from bad
+        if (reply := self.answer_probe(to, frame)) is not None:
+            await asyncio.sleep(2 * HOP_SECONDS)
+            return encode_reply(reply)
         self.frames.append((to, frame))
         self.bodies.append(body)
         fate = self.fates.popleft() if self.fates else None
@@ -229,6 +234,14 @@ class FakeStore:
             raise Unknown("no answer in time")
         await asyncio.sleep(HOP_SECONDS)
         return encode_reply(reply)
+
+    def answer_probe(self, to: str, frame: Frame) -> Reply | None:
+        """Return the reply if the frame only asks who leads. Such a frame meets no fate."""
+        first = frame.operations[0]
+        if not isinstance(first, Proposal) or first.command != OpenSession(ShardId(SHARDS_MAX)):
+            return None
+        self.probes += 1
+        return self.serve(to, frame._replace(operations=()), None)
 
     def serve(self, to: str, frame: Frame, fate: Fate | None) -> Reply:
         group = self.groups[frame.gid]

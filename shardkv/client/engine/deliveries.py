@@ -162,7 +162,7 @@ class Deliveries(Operations):
         if isinstance(pending, Delivery) and self._cluster_view.routing is not None:
             assert pending.key is not None, "a write must have a key"
             pending.shard = self._cluster_view.routing(pending.key)
-            self._sessions.setdefault(pending.shard, ShardSessions())
+            self._sessions.setdefault(pending.shard, ShardSessions(self))
             if pending.has_unsaved_id:
                 self._persist_id(pending)
                 return

@@ -34,7 +34,7 @@ LATE_SECONDS_MAX: Final = 1.0
 """Bounds of the time after which a reply is late. It is 1.5 times that of a recent slow reply."""
 SLOW_REPLY_MEMORY_SECONDS: Final = 5.0
 PROBE_INTERVAL_SECONDS_MIN: Final = 0.05
-PROBE_INTERVAL_SECONDS_MAX: Final = 0.25
+PROBE_INTERVAL_SECONDS_MAX: Final = 0.5
 """Bounds of the interval between probes, which is a twentieth of the search's duration so far."""
 IDLE_SECONDS: Final = 1.0
 """A node with open polls is pinged after this long without a response."""

@@ -7,12 +7,15 @@ certain. This is what makes retries safe (RIFL, SOSP'15).
 The shard accepts a sequence number only within a window above the session's *floor*, the lowest
 number that the client still waits for. More concurrent writes need more sessions, and beyond
 `SESSIONS_PER_SHARD_MAX` sessions they are queued.
+
+A shard does not care which RPC method carries a session's commands, so a client's engines share
+their sessions (`ShardSessions`).
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession
@@ -28,6 +31,8 @@ NO_SHARD: Final = ShardId(-1)
 """The shard of an operation until the first configuration provides the number of shards."""
 
 TICK_SECONDS: Final = 0.05
+
+E = TypeVar("E")
 
 
 def consume_exception(future: "asyncio.Future[Any]") -> None:
@@ -226,14 +231,16 @@ class Session:
         floor: The lowest sequence number that the client still waits for, or the next number if
             there is none.
         last_used: When the last number was allocated, in loop time.
+        engine: The engine for which the session was opened or reclaimed.
     """
 
-    __slots__ = ("_next", "_outstanding", "_window", "floor", "last_used", "number")
+    __slots__ = ("_next", "_outstanding", "_window", "engine", "floor", "last_used", "number")
 
     def __init__(self, number: SessionId, now: float, window: int) -> None:
         self.number = number
         self.last_used = now
         self.floor = 1
+        self.engine: object = None
         # Ascending, because numbers are allocated in order.
         self._outstanding: dict[int, None] = {}
         self._next = 1
@@ -262,7 +269,7 @@ class Session:
 
 
 SESSIONS_PER_SHARD_MAX: Final = 16
-"""Maximum number of sessions per client and shard, which allows 1,024 writes in flight."""
+"""Maximum number of sessions per engine and shard, which allows 1,024 writes in flight."""
 IDLE_SECONDS_MAX: Final = 600.0
 """A session that has been idle for this long is replaced, because the shard may have dropped it.
 
@@ -273,12 +280,21 @@ LOAN_SECONDS_MAX: Final = 30.0
 """A session that a thread has not returned after this long counts as lost to an interrupt."""
 
 
-class ShardSessions:
-    """This client's sessions in one shard, and the writes that wait for a sequence number.
+class ShardSessions(Generic[E]):
+    """A client's sessions in one shard, and the writes that wait for a sequence number.
+
+    All engines use the first session, so most clients need no other. Each further session serves
+    one engine, and each engine has its own queue and limit. A write that is stuck, for example
+    behind a lock, can therefore fill the first session's window, but never keeps another engine
+    from getting numbers. Two-phase commit depends on this to release its locks.
 
     One session may be lent to threads that make blocking calls, so that they need no sessions of
     their own. Invariant: a session is in `_sessions`, where only the event loop uses it, or in
     `_spare`, or held by the one thread that popped it from there. A spare session is idle.
+
+    Attributes:
+        opener: The engine that sends the requests for new sessions.
+        waiting: The waiting writes of each engine that has any.
     """
 
     __slots__ = (
@@ -288,34 +304,37 @@ class ShardSessions:
         "_spare",
         "_window",
         "failure",
+        "opener",
         "opening",
         "waiting",
     )
 
-    def __init__(self, window: int = SESSION_WINDOW) -> None:
+    def __init__(self, opener: E, window: int = SESSION_WINDOW) -> None:
+        self.opener = opener
         self._sessions: list[Session] = []
         self._spare: list[Session] = []
         self._lent: Session | None = None  # Either spare or held by a thread.
         self._window = window
-        self.waiting: deque[Pending] = deque()
+        self.waiting: dict[E, deque[Pending]] = {}
         self._finished_waiters = 0  # Waiting writes that have finished since the last purge.
         self.opening: Pending | None = None  # The OpenSession request in flight, if any.
         self.failure = ""  # Why the shard cannot open a session, for timeout errors.
 
-    def assign_seq(self, write: Pending, now: float) -> bool:
+    def assign_seq(self, write: Pending, now: float, engine: E) -> bool:
         """Assign a session and sequence number to a write. Return False if all are full."""
         for session in self._sessions:
             if now - session.last_used > IDLE_SECONDS_MAX and session.is_idle:
                 self._sessions.remove(session)
-                return self.assign_seq(write, now)
-            seq = session.allocate_seq(now)
-            if seq is not None:
-                write.session, write.seq = session, seq
-                return True
+                return self.assign_seq(write, now, engine)
+            if session.engine is engine or session is self._sessions[0]:
+                seq = session.allocate_seq(now)
+                if seq is not None:
+                    write.session, write.seq = session, seq
+                    return True
         if (spare := self._pop_spare()) is None:
             return False
-        self.reclaim(spare)
-        return self.assign_seq(write, now)
+        self.reclaim(spare, engine)
+        return self.assign_seq(write, now, engine)
 
     def lend(self, now: float) -> None:
         """Make an idle session available to `borrow`, unless one is lent already."""
@@ -350,10 +369,11 @@ class ShardSessions:
         session.release(seq)
         self._spare.append(session)
 
-    def reclaim(self, session: Session) -> None:
+    def reclaim(self, session: Session, engine: E) -> None:
         """End the loan of a session that the caller holds, and return it to the event loop."""
         if session is self._lent:
             self._lent = None
+        session.engine = engine
         self._sessions.append(session)
 
     def _pop_spare(self) -> Session | None:
@@ -365,9 +385,15 @@ class ShardSessions:
     @property
     def needs_session(self) -> bool:
         """Whether to open another session for the waiting writes."""
-        return bool(
-            self.waiting and self.opening is None and len(self._sessions) < SESSIONS_PER_SHARD_MAX
-        )
+        return self.opening is None and self._engine_in_need() is not None
+
+    def _engine_in_need(self) -> E | None:
+        """Return an engine that has waiting writes and may have another session."""
+        for engine in self.waiting:
+            own = [session for session in self._sessions if session.engine is engine]
+            if len(own) < SESSIONS_PER_SHARD_MAX:
+                return engine
+        return None
 
     def on_waiter_finished(self) -> None:
         """Handle the end of a write that was waiting for a sequence number.
@@ -377,8 +403,13 @@ class ShardSessions:
         overloaded group from recovering.
         """
         self._finished_waiters += 1
-        if self._finished_waiters > len(self.waiting) // 2:  # Keeps the amortized cost constant.
-            self.waiting = deque(write for write in self.waiting if not write.future.done())
+        # Purging only when half have finished keeps the amortized cost constant.
+        if self._finished_waiters > sum(map(len, self.waiting.values())) // 2:
+            self.waiting = {
+                engine: alive
+                for engine, writes in self.waiting.items()
+                if (alive := deque([write for write in writes if not write.future.done()]))
+            }
             self._finished_waiters = 0
         self.cancel_unneeded_open()
 
@@ -390,7 +421,9 @@ class ShardSessions:
 
     def add_session(self, number: SessionId, now: float) -> None:
         self.failure = ""
-        self._sessions.append(Session(number, now, self._window))
+        session = Session(number, now, self._window)
+        session.engine = self._engine_in_need() or self.opener
+        self._sessions.append(session)
 
     def remove_session(self, session: Session) -> None:
         """Remove a session that the shard has dropped."""

@@ -40,6 +40,7 @@ from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
+from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import parse_denial
 from shardkv.client.engine.arguments import check_seconds, invalid_timeout_error
@@ -65,7 +66,7 @@ from shardkv.errors import (
     error_of,
     unavailable,
 )
-from shardkv.protocol.kv import KV, Denied, FailureReason, Result, TtlResult, TtlRow
+from shardkv.protocol.kv import KV, LEVELS, Denied, FailureReason, Result, TtlResult, TtlRow
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
@@ -176,7 +177,8 @@ class Operations:
             shared.leaders,
             self._cluster_view.describe_any_outage,
         )
-        self._sessions: dict[ShardId, ShardSessions] = {}
+        self._sessions: dict[ShardId, ShardSessions[Operations]] = {}
+        self._session_source: Operations | None = None  # The engine whose sessions this one uses.
         self._parked: dict[ShardId, _Parked] = {}
         self._redirects = Redirects()
         self._closed = False
@@ -191,10 +193,10 @@ class Operations:
     ) -> Engine:
         """Create another engine for this client. Close it before this one.
 
-        It shares the `SharedState` but has its own links and sessions, so neither engine blocks the
-        other. It uses this engine's transport unless `transport` is given.
+        It shares the `SharedState` but has its own links, so neither engine blocks the other. It
+        uses this engine's transport and sessions unless `transport` is given.
         """
-        return engine_class(
+        engine = engine_class(
             self._transport if transport is None else transport,
             self._cluster_view.controller,
             rng=self._rng,
@@ -204,6 +206,9 @@ class Operations:
             method=method,
             link=link,
         )
+        if transport is None:
+            engine._session_source = self._session_source or self
+        return engine
 
     def stop(self) -> None:
         """Reject new operations, and fail pending ones as if they had timed out."""
@@ -338,36 +343,55 @@ class Operations:
         else:
             (self._links.get(gid) or self._new_link(gid)).enqueue(pending)
 
+    def _sessions_in(self, shard: ShardId) -> "ShardSessions[Operations]":
+        """Return the sessions that this engine uses in a shard.
+
+        They are the client's shared ones if every node supports this engine's RPC method. Otherwise
+        the engine opens its own with that method. Its writes are then not sent until the group
+        accepts them, so they fail with a definite error.
+        """
+        sessions = self._sessions.get(shard)
+        if sessions is None:
+            source, view = self._session_source, self._cluster_view.view
+            assert view is not None, "routing requires a configuration"
+            if source is not None and cluster_level(view.directory) >= LEVELS.get(self.method, 1):
+                sessions = source._sessions_in(shard)
+            else:
+                sessions = ShardSessions(self)
+            self._sessions[shard] = sessions
+        return sessions
+
     def _assign_seq(self, write: Pending) -> bool:
         """Assign a sequence number to a write. Return False if it must wait for a session."""
-        sessions = self._sessions.get(write.shard)
-        if sessions is None:
-            sessions = self._sessions[write.shard] = ShardSessions()
-        if not sessions.waiting and sessions.assign_seq(write, self._loop.time()):
+        sessions = self._sessions.get(write.shard) or self._sessions_in(write.shard)
+        if self not in sessions.waiting and sessions.assign_seq(write, self._loop.time(), self):
             return True
-        sessions.waiting.append(write)
+        sessions.waiting.setdefault(self, deque()).append(write)
         self._open_session(write.shard, sessions)
         return False
 
-    def _open_session(self, shard: ShardId, sessions: ShardSessions) -> None:
+    def _open_session(self, shard: ShardId, sessions: "ShardSessions[Operations]") -> None:
         if not sessions.needs_session:
             return
         opening = sessions.opening = Pending(self._loop.create_future(), None)
         opening.shard = shard
         sessions.failure = ""
-        self._route(opening)
+        sessions.opener._route(opening)
 
-    def _drain_session_waiters(self, shard: ShardId, sessions: ShardSessions) -> None:
+    def _drain_session_waiters(self, shard: ShardId, sessions: "ShardSessions[Operations]") -> None:
         """Send waiting writes after a session was opened or a sequence number was released."""
         now = self._loop.time()
-        while sessions.waiting:
-            write = sessions.waiting[0]
-            if not write.future.done():  # Skip writes that were abandoned while waiting.
-                if not sessions.assign_seq(write, now):
-                    self._open_session(shard, sessions)
-                    return
-                self._route(write)
-            sessions.waiting.popleft()
+        for engine in [*sessions.waiting]:
+            while writes := sessions.waiting.get(engine):
+                is_wanted = not writes[0].future.done()  # It may have been abandoned while waiting.
+                if is_wanted and not sessions.assign_seq(writes[0], now, engine):
+                    break
+                write = writes.popleft()
+                if not writes:
+                    del sessions.waiting[engine]
+                if is_wanted:
+                    engine._route(write)
+        self._open_session(shard, sessions)
 
     def _finish(self, pending: Pending, value: Any) -> None:
         future = pending.future
@@ -435,10 +459,11 @@ class Operations:
         waits = pending.op is not None and pending.session is None
         if waits and sessions is not None and sessions.failure:
             return sessions.failure
+        links = sessions.opener._links if waits and sessions is not None else self._links
         if isinstance(pending, ReadPending):
             failure = self._replica_links[gid].failure if gid in self._replica_links else ""
             return failure or self._cluster_view.failure
-        return self._links[gid].failure if gid in self._links else self._cluster_view.failure
+        return links[gid].failure if gid in links else self._cluster_view.failure
 
     # Lending to threads that make blocking calls (`calling_thread.py`)
 
@@ -491,7 +516,7 @@ class Operations:
         """
         self._track(pending)
         if pending.session is not None:
-            self._sessions[pending.shard].reclaim(pending.session)
+            self._sessions[pending.shard].reclaim(pending.session, self)
         if self._closed:
             pending.maybe_sent = not isinstance(attempt.outcome, Unreachable)
             self._give_up(pending, "the client was closed")
@@ -673,10 +698,10 @@ class Operations:
             sessions = self._sessions[pending.shard]
             if sessions.opening is pending:
                 sessions.opening = None
-            waiting = [*sessions.waiting]
-            sessions.waiting.clear()
-            for write in waiting:
-                self._fail(write, error)
+            waiting, sessions.waiting = sessions.waiting, {}
+            for engine, writes in waiting.items():
+                for write in writes:
+                    engine._fail(write, error)
         elif pending.maybe_applied:  # The user may have had permission for an earlier attempt.
             self._fail(
                 pending,

@@ -1,9 +1,9 @@
 """The state that all request engines of one client share.
 
 A client has one engine (`Operations` or a subclass) for each RPC version, and more for two-phase
-commit. Each engine has its own queues, links and sessions, so that a plain write never waits for a
-node that needs upgrading. State that describes the client as a whole exists only once, and is kept
-here.
+commit. Each engine has its own queues and links, so that a plain write never waits for a node that
+needs upgrading. State that describes the client as a whole exists only once, and is kept here. The
+engines also share their sessions (`Operations._sessions_in`).
 """
 
 from collections.abc import Callable

@@ -123,9 +123,9 @@ class ControlOperations(Operations):
     def try_allocate_id(self, pending: TransactionIdPending) -> bool:
         """Allocate the ID now. Return False if the caller must wait for one through `start`."""
         sessions = self._sessions.get(pending.shard)
-        if self._closed or sessions is None or sessions.waiting:
+        if self._closed or sessions is None or self in sessions.waiting:
             return False
-        if not sessions.assign_seq(pending, self._loop.time()):
+        if not sessions.assign_seq(pending, self._loop.time(), self):
             return False
         self._track(pending)
         pending.future.set_result(None)

@@ -1,8 +1,8 @@
 """TTL operations: writes with a TTL, renewals and TTL queries.
 
 A write that sets a TTL is always sent as a transaction. These operations use a newer RPC method,
-which older nodes do not support, and separate links and sessions. A plain write therefore never
-waits for a node that needs upgrading, or for a leader that has not established the time yet.
+which older nodes do not support, and separate links. A plain write therefore never waits
+for a node that needs upgrading, or for a leader that has not established the time yet.
 """
 
 import asyncio

@@ -116,6 +116,8 @@ class World:
 
     async def _serve(self, node: GrpcTransport, body: bytes) -> bytes:
         frame = decode_frame(body)
+        if (reply := self.store.answer_probe(node.address, frame)) is not None:
+            return encode_reply(reply)
         self.frames.append(frame)
         first = frame.operations[0]
         opens = isinstance(first, Proposal) and isinstance(first.command, OpenSession)
@@ -313,6 +315,30 @@ def test_ambiguous_write_is_retried_with_the_same_sequence_number(
     assert world.kv.get("log") == b"x"
     world.warm()
     assert len(world.commands(OpenSession)) == 1
+
+
+def test_a_waiting_thread_follows_the_new_leader_without_a_timeout(world: World) -> None:
+    async def hang() -> None:
+        world.store.groups[1].leader = world.nodes[1].address
+        await silence()
+
+    world.kv._running.client._internals.engine._links[1]._attempt_timeout = 3600
+    world.hooks.append(hang)
+    frames = len(world.frames)
+
+    world.kv.append("log", "x", timeout=leader_link.CALL_SECONDS_MAX - 0.1)
+
+    assert len(world.frames) == frames + 2 and len(set(world.numbers(b"log"))) == 1
+    assert world.kv.get("log") == b"x"
+
+
+def test_a_waiting_thread_does_not_resend_to_a_leader_that_is_only_slow(world: World) -> None:
+    world.kv._running.client._internals.engine._links[1]._attempt_timeout = 3600
+    world.hooks.append(lambda: until(lambda: world.store.probes >= 2))
+
+    world.kv.append("log", "x")
+
+    assert len(world.numbers(b"log")) == 1
 
 
 def expire_session(world: World) -> None:

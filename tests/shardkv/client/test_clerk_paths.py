@@ -334,7 +334,8 @@ def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
             told = await asyncio.gather(*several, return_exceptions=True)
             assert all(isinstance(error, Unavailable) for error in told)
 
-        assert len(clerk._operations._sessions[store.routing(KEY)].waiting) < 5
+        (waiting,) = clerk._operations._sessions[store.routing(KEY)].waiting.values()
+        assert len(waiting) < 5
         for group in store.groups.values():
             group.leader = group.members[0]
         await patient
@@ -639,7 +640,8 @@ def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
 def test_rpc_timeout_resets_after_a_reply() -> None:
     class Timed(FakeStore):
         async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-            patience.append(timeout)
+            if KEY in body:  # Probes have a timeout of their own.
+                patience.append(timeout)
             return await super().call(to, method, body, timeout=timeout)
 
     patience: list[float] = []
@@ -747,7 +749,7 @@ def test_idle_sessions_do_not_count_toward_session_limit() -> None:
 
 
 def test_opening_a_session_clears_the_last_open_failure() -> None:
-    sessions = ShardSessions()
+    sessions = ShardSessions(None)
     sessions.failure = "the table is full"
 
     sessions.add_session(SessionId(1), 0.0)
