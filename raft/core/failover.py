@@ -1,8 +1,9 @@
-"""Fast failover: early elections after the leader's process has died.
+"""Fast failover: early elections after the leader's process or machine has died.
 
 A follower normally waits for an election timeout before it campaigns. When the transport reports
-that the leader's process is down (`labrpc.transport.Transport.on_peer_down`), the follower forgets
-the leader immediately, so it grants pre-votes, and it soon requests pre-votes itself.
+that the leader's process is down (`labrpc.transport.Transport.on_peer_down`) or that its machine is
+unreachable (`raft/host/silent_leaders.py`), the follower forgets the leader immediately, so it
+grants pre-votes, and it soon requests pre-votes itself.
 
 **Invariant: a report makes a pre-vote happen earlier, but never reduces what it takes to win.** The
 report changes no term, vote or log entry, and the next message from the leader cancels it. The
@@ -32,6 +33,11 @@ because a late grant also counts toward the sender's next attempt.
 This does not rule out a split vote. With five or more voters, two candidates can each get a
 majority of pre-votes from the other voters before either hears from its rival. That is safe, and
 costs one election timeout.
+
+A leader that hangs is never reported, but the same schedule applies once a follower's election
+timeout has fired, so that two similar timeouts do not split the votes. If that follower's log is
+behind, a voter that has also gone without the leader for the minimum election timeout treats the
+pre-vote as a report, and does not wait for its own timeout.
 """
 
 from typing import Final
@@ -52,7 +58,7 @@ class Failover:
 
     Args:
         id: This replica. If it is not a voter, it comes last in the order.
-        leader: The leader that was reported down.
+        leader: The leader that was reported down or has timed out.
     """
 
     def __init__(

@@ -279,6 +279,8 @@ class Raft(RaftStatus):
             return
         if self._defer_if_held(request, now):
             return
+        if request.pre and not request.last.is_up_to_date_with(state.log.last):
+            self.report_leader_down(now)  # the sender timed out first, but its log is behind
         if request.term > state.term and not request.pre:
             self._become_follower(request.term, NO_REPLICA, now)
         if state.role is Role.LEADER and not request.pre:
@@ -559,6 +561,10 @@ class Raft(RaftStatus):
         """Start a pre-vote, which changes no persistent state (dissertation, section 9.6)."""
         state = self._state
         self._forwarded_reads.reject_all()
+        if state.leader != NO_REPLICA:  # another follower may time out at the same moment
+            state.failover = Failover(
+                state.config, state.log.membership, state.id, state.leader, now
+            )
         # Forget the leader, so that this replica can vote for other candidates (openraft#1796).
         state.role, state.leader = Role.PRE_CANDIDATE, NO_REPLICA
         state.restart_election_timer(now)

@@ -44,7 +44,7 @@ class State:
         applied: The applied index. Invariant R7: applied <= emitted <= commit.
         last_contact: The event loop time of the last message from the leader of `term`.
         election_deadline: A message from the leader or a granted vote resets this deadline.
-        failover: The schedule of early pre-votes, if the leader of `term` was reported down.
+        failover: The schedule of early pre-votes, if the leader of `term` was just lost.
         lease_clock: The lease clock if read leases are enabled, or None.
         vote_hold: Keeps this replica from voting and campaigning after it granted a read lease.
         slow_disk_at: The last time that this replica, as leader, found its disk to be the

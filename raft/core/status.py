@@ -130,7 +130,7 @@ class RaftStatus:
         return lease is not None and lease.is_held(lease.clock())
 
     def is_failing_over(self, now: float) -> bool:
-        """Return whether the leader was just reported down, so an early election is expected."""
+        """Return whether the leader was just reported down or timed out, so an election is near."""
         return self._state.active_failover(now) is not None
 
     def successors(self, now: float) -> dict[NodeId, ReplicaId]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from itertools import combinations
+from itertools import combinations, permutations
 
 import pytest
 
@@ -20,9 +20,11 @@ FAST_SECONDS = 0.15
 SEEDS = range(5)
 
 
-async def group(seed: int, voters: int) -> tuple[World, Node, list[Node]]:
+async def group(
+    seed: int, voters: int, config: RaftConfig = CONFIG
+) -> tuple[World, Node, list[Node]]:
     """Return an idle group, its leader, and its followers in the order of their turns."""
-    world = World(seed)
+    world = World(seed, config=config)
     leader = await world.found("n1")
     followers = [await world.join(f"n{number}") for number in range(2, voters + 1)]
     await asyncio.sleep(1 + world.chance.rng("phase").random())
@@ -62,6 +64,12 @@ async def flap(world: World, leader: Node, peers: Iterable[Node], *, rejects: bo
         for peer in peers:
             world.network.reset(leader.address, peer.address, rejects=rejects)
         await asyncio.sleep(rng.uniform(0.21, 0.4))
+
+
+def hang(node: Node) -> None:
+    """Silence a node whose machine stays up."""
+    assert node.host is not None
+    node.host.stop("hung")
 
 
 def terms(world: World) -> list[int]:
@@ -170,15 +178,42 @@ def test_learner_does_not_campaign_and_follows_new_leader() -> None:
     run(main())
 
 
-def test_a_leader_that_loses_power_is_replaced_after_the_election_timeout() -> None:
+@pytest.mark.quick_cases(3)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_simultaneous_election_timeouts_do_not_split_the_votes(seed: int) -> None:
     async def main() -> None:
-        world, leader, followers = await group(1, 3)
+        config = RaftConfig(election_seconds_max=CONFIG.election_seconds_min + 0.0001)
+        world, leader, followers = await group(seed, 3, config)
+        term = leader.replica.core.term
+        slow = HEALTHY.with_(delay_seconds_min=0.01, delay_seconds_max=0.015)
+        for source, target in permutations(followers):
+            world.network.set_faults(slow, source.address, target.address)
 
-        leader.crash()
-        await asyncio.sleep(CONFIG.election_seconds_min - CONFIG.heartbeat_seconds)
+        hang(leader)
 
-        assert all(node.replica.leader is not None for node in followers)
-        assert await world.leader() in followers
+        await world.until(lambda: any(node.replica.is_leader for node in followers), 0.6)
+        assert terms(world)[1:] == [term + 1] * 2
+
+    run(main())
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_hung_leader_is_replaced_at_the_first_timeout_even_if_that_log_is_behind(
+    seed: int,
+) -> None:
+    async def main() -> None:
+        world, leader, followers = await group(seed, 3)
+        behind, ahead = sorted(followers, key=lambda node: node.replica.core.deadline)
+        world.network.cut(leader.address, behind.address)
+        await leader.rsm.submit(b"before")
+        hang(leader)
+        world.network.heal()
+        silent_at = ahead.replica.core.last_contact + CONFIG.election_seconds_min
+        due_at = max(behind.replica.core.deadline, silent_at) + FAST_SECONDS
+
+        await asyncio.sleep(due_at - asyncio.get_running_loop().time())
+
+        assert ahead.replica.is_leader
 
     run(main())
 

@@ -154,13 +154,15 @@ def test_replacing_two_of_three_voters_is_safe_under_partition(until_joint: bool
     assert other.id in (2, 3)
     cluster.lost = lambda m: False
     cluster.reconnect()
-    cluster.agree((1, 2, 3))
+    # The new leader may resume the change, so 2 and 3 can be removed before they have caught up.
+    cluster.until(lambda: any(e.data == b"by the old voters" for e in one.applied), 60 * E, "L3")
     lead = cluster.led()
     if voters_of(core_of(lead).membership) == [1, 2, 3] and not is_change_in_progress(
         core_of(lead).membership
     ):
         change(cluster, led_by(cluster, 1), add=(4, 5), remove=(2, 3))
     settled(cluster, [1, 4, 5])
+    cluster.agree((1, 4, 5))
 
 
 # Ongaro 2015

@@ -148,7 +148,7 @@ def test_pre_candidate_forgets_leader_and_grants_pre_votes() -> None:
     replica.tick(replica.deadline)
     effects(replica)
 
-    replica.step(pre_vote(2, 2, 1, 1), NOW + 0.1)
+    replica.step(pre_vote(2, 2, 2, 1), NOW + 0.1)  # With equal logs, node names would decide.
 
     assert replica.leader == NO_REPLICA
     assert sent_messages(replica) == [VoteReply(N1, N2, T2, True, pre=True)]
