@@ -1,6 +1,6 @@
 """Measure shardkv beside etcd under the loads that services generate.
 
-With no options, this measures every row in about 30 minutes, stores the results in bench/results,
+With no options, this measures every row in about 35 minutes, stores the results in bench/results,
 and regenerates docs/performance.md and the README's table. With any option, the results go to
 --out instead, unless you pass --publish.
 
@@ -116,7 +116,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     )
     add("--rounds", type=_positive, default=4, help="measurements per row and store (default: 4)")
     add("--seconds", type=_positive, default=2, help="length of a measurement (default: 2)")
-    add("--kills", type=_positive, default=5, help="leader kills per store (default: 5)")
+    add("--kills", type=_positive, default=20, help="trials of each leader fault (default: 20)")
     add("--venv", type=Path, help="measure the shardkv installed in this virtualenv")
     add(
         "--etcd",

@@ -159,7 +159,7 @@ def cluster(
 @contextlib.contextmanager
 def delayed_cluster(
     nodes: int,
-    seconds: float,
+    seconds: float | None,
     *,
     program: tuple[str, ...] = PROGRAM,
     environment: Mapping[str, str] = os.environ,
@@ -167,6 +167,9 @@ def delayed_cluster(
     """Run one group whose peer traffic is delayed by `seconds` each way; see `delay_proxy.py`.
 
     The nodes run `shardkv auto`, because `shardkv up` cannot advertise a separate peer address.
+
+    Args:
+        seconds: None starts no proxy, for use with `network.delayed`.
     """
     with contextlib.ExitStack() as stack:
         base = stack.enter_context(reserved_ports())
@@ -188,7 +191,8 @@ def delayed_cluster(
             processes.append(process)
         running = Running(endpoints, tuple(process.pid for process in processes), data, program)
         peer_ports = [port + distance for port in ports for distance in PEER_PORTS]
-        stack.enter_context(delay_proxy(running.pids, peer_ports, seconds))
+        if seconds is not None:
+            stack.enter_context(delay_proxy(running.pids, peer_ports, seconds))
         until = time.monotonic() + STARTED_SECONDS_MAX
         while not _has_all_voters(running):
             if time.monotonic() > until or any(p.poll() is not None for p in processes):

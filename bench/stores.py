@@ -117,6 +117,9 @@ class Cluster(ABC):
         """Start a killed node, and wait until it serves again."""
 
     @abstractmethod
+    def wait_until_serving(self, node: int) -> None: ...
+
+    @abstractmethod
     def _is_leader(self, node: int) -> bool: ...
 
     def leader(self) -> int:
@@ -230,7 +233,10 @@ class Shardkv(Cluster):
 
     def restart(self, node: int) -> None:
         self.running.start(node)
-        _wait_for("the restarted shardkv node", lambda: self._status(node)["ready"])
+        self.wait_until_serving(node)
+
+    def wait_until_serving(self, node: int) -> None:
+        _wait_for("the shardkv node to become ready", lambda: self._status(node)["ready"])
 
     def _is_leader(self, node: int) -> bool:
         return any(g["gid"] == 1 and g["role"] == "leader" for g in self._status(node)["groups"])
@@ -272,7 +278,7 @@ class Etcd(Cluster):
                 peer_ports = [store.grpc_port(node) + 1 for node in range(NODES)]
                 stack.enter_context(delay_proxy((), peer_ports, delay))
             for node in range(NODES):
-                store._wait_until_healthy(node)
+                store.wait_until_serving(node)
             if tls:
                 store._require_login()
             yield store
@@ -303,7 +309,7 @@ class Etcd(Cluster):
         with (self._data / f"e{node}.log").open("ab") as log:
             self._processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
 
-    def _wait_until_healthy(self, node: int) -> None:
+    def wait_until_serving(self, node: int) -> None:
         def is_healthy() -> bool:
             for number, process in self._processes.items():
                 if process.poll() is not None:
@@ -366,7 +372,7 @@ class Etcd(Cluster):
 
     def restart(self, node: int) -> None:
         self._spawn(node)
-        self._wait_until_healthy(node)
+        self.wait_until_serving(node)
 
     def _is_leader(self, node: int) -> bool:
         status = self._json(node, "/v3/maintenance/status", {})

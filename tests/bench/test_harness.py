@@ -101,14 +101,15 @@ def test_a_short_run_writes_results_without_publishing_them(tmp_path: Path) -> N
 
     rows = json.loads((tmp_path / "clients.json").read_text())["rows"]
     rounds = [one for row in rows for one in row["stores"]["shardkv"]]
-    (kill,) = json.loads((tmp_path / "failover.json").read_text())["stores"]["shardkv"]
+    trials = json.loads((tmp_path / "failover.json").read_text())["stores"]["shardkv"]
     assert status == 0 or any(one["leader_changed"] for one in rounds)  # As on a busy machine.
     assert [(row["row"], row["operation"]) for row in rows] == [
         ("t16", "put"), ("t16", "get"), ("pipelined", "put"), ("pipelined", "get"),
     ]  # fmt: skip
     assert all(one["operations"] and not one["errors"] for one in rounds)
     assert all(set(one["cpu_us"]) == {"n1", "n2", "n3", "client"} for one in rounds)
-    assert kill["seconds"] > 0
+    assert [trial["fault"] for trial in trials] == ["kill", "hang", "power loss"]
+    assert all(trial["seconds"] > 0 for trial in trials)
     assert report.published() == published
 
 

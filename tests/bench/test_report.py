@@ -200,9 +200,9 @@ def test_incomplete_results_cannot_be_published(
 
 def test_the_outage_is_the_longest_gap_that_ends_after_the_kill() -> None:
     # A response that was already in flight arrives just after the kill, before the real outage.
-    assert outage_seconds([0.0, 5.0, 6.25, 8.25, 8.5], killed_at=6.0) == 2.0
-    with pytest.raises(BenchmarkError, match="no write succeeded before the kill"):
-        outage_seconds([7.0, 7.5], killed_at=6.0)
+    assert outage_seconds([0.0, 5.0, 6.25, 8.25, 8.5], failed_at=6.0) == 2.0
+    with pytest.raises(BenchmarkError, match="no write succeeded before the fault"):
+        outage_seconds([7.0, 7.5], failed_at=6.0)
 
 
 @pytest.mark.parametrize("given", ["found", "found.json"])
