@@ -287,6 +287,7 @@ class SimNode:
         self.host.sim_cluster = cluster
         transport.listen(self.host.receive)
         transport.on_peer_down(self.host.on_peer_down)
+        self.host.watch_leaders(transport.is_unreachable)
         space = self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         self.host.catch_up.read_usage = space.measure
         self.assembly = GroupServices(

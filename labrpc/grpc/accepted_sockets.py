@@ -1,7 +1,7 @@
-"""Find and close the TCP connections that gRPC has accepted on a port.
+"""Find and close the TCP connections that gRPC has accepted on a port, or has opened to one.
 
 gRPC's C core accepts connections itself, and has no interface that lists or closes them. They are
-descriptors of this process, though, so they can be found by their local address.
+descriptors of this process, though, so they can be found by their addresses.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ import os
 import socket
 import stat
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 from urllib.parse import unquote
 
 from labrpc.grpc.keepalive import quiet_seconds, unacked_data
@@ -64,7 +64,7 @@ class AcceptedSockets:
         self._known: dict[tuple[int, int], AcceptedSocket] = {}  # by descriptor and inode
 
     @classmethod
-    async def of_port(cls, host: str, port: int) -> "AcceptedSockets":
+    async def of_port(cls, host: str, port: int) -> Self:
         """Return the connections of a port that is bound to `host`, or raise `OSError`."""
         found = await asyncio.get_running_loop().getaddrinfo(
             host or "::", port, type=socket.SOCK_STREAM
@@ -92,7 +92,7 @@ class AcceptedSockets:
                 if key in self._known and status.st_ino:  # some systems report no inode
                     found[key] = self._known[key]
                 elif stat.S_ISSOCK(status.st_mode):
-                    with _borrowed(descriptor) as connection:
+                    with borrow_socket(descriptor) as connection:
                         if peer := self._peer_of(connection):
                             found[key] = AcceptedSocket(descriptor, peer)
             if not count % _DESCRIPTORS_PER_TURN:
@@ -115,7 +115,7 @@ class AcceptedSockets:
             with contextlib.ExitStack() as stack:
                 duplicate = os.dup(accepted.descriptor)
                 stack.callback(os.close, duplicate)
-                connection = stack.enter_context(_borrowed(duplicate))
+                connection = stack.enter_context(borrow_socket(duplicate))
                 if self._peer_of(connection) != accepted.peer:
                     return False
                 if quiet_seconds(connection) < seconds or unacked_data(connection) is not None:
@@ -140,8 +140,25 @@ class AcceptedSockets:
         return Endpoint.of(*connection.getpeername()[:2]).peer
 
 
+class DialedSockets(AcceptedSockets):
+    """The connections that this process has opened to the port at `endpoints`."""
+
+    async def descriptors(self) -> list[int]:
+        """Return the connections. The search, which is slow, is repeated only if one has closed."""
+        with contextlib.suppress(OSError):
+            if self._known and all(os.fstat(each).st_ino == inode for each, inode in self._known):
+                return [each for each, _ in self._known]
+        return [each.descriptor for each in await self.find(if_more_than=0) or ()]
+
+    def _peer_of(self, connection: socket.socket) -> str:
+        if connection.family not in (socket.AF_INET, socket.AF_INET6):
+            return ""
+        peer = Endpoint.of(*connection.getpeername()[:2])
+        return peer.peer if peer in self._endpoints else ""
+
+
 @contextlib.contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+def borrow_socket(descriptor: int) -> Iterator[socket.socket]:
     """Yield a socket object for a descriptor that belongs to someone else and stays open."""
     connection = socket.socket(fileno=descriptor)
     try:

@@ -107,6 +107,10 @@ class PeerChannel:
         self._drain_waiters.append(waiter)
         await waiter
 
+    async def descriptors(self) -> list[int]:
+        """See `Stream.descriptors`. There are none while the channel is disconnected."""
+        return [] if self._stream is None else await self._stream.descriptors()
+
     def redial(self) -> None:
         """Restart a connection attempt in progress, because its gRPC connection was replaced."""
         if self._dial_task is not None:

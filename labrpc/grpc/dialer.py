@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
+from labrpc.grpc.accepted_sockets import DialedSockets
+from labrpc.grpc.addresses import host_of, port_of
 from labrpc.grpc.diagnosis import short_reason
 from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, MessageCallback, connect
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
@@ -123,6 +125,7 @@ class Stream:
         self._messages: MessageStream = messages_of(call)
         self._direct: DirectConnection | None = None
         self._upgrading: asyncio.Task[None] | None = None
+        self._sockets: DialedSockets | None = None
         self.peer = Peer("", "")
         """The process that completed the handshake."""
         self.has_heartbeats = False
@@ -173,6 +176,16 @@ class Stream:
     def _own(self, connection: DirectConnection) -> None:
         self._direct = connection
         self._call.add_done_callback(self._on_call_done)
+
+    async def descriptors(self) -> list[int]:
+        """Return TCP sockets to the peer, one of which carries the messages, or raise `OSError`."""
+        if self._direct is not None:
+            return self._direct.descriptors
+        host, port = host_of(self._address), port_of(self._address)
+        if host is None or port is None:
+            return []  # the peer of a Unix socket is on this machine
+        self._sockets = self._sockets or await DialedSockets.of_port(host, port)
+        return await self._sockets.descriptors()
 
     def on_close(self, callback: Callable[[], None]) -> None:
         """Call `callback` when the gRPC stream has closed."""

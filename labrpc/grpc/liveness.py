@@ -1,20 +1,26 @@
-"""Failure detection: decide whether a peer's process is down after its channel has closed.
+"""Failure detection: decide whether a peer's process has exited, or its machine is unreachable.
 
-A closed connection alone proves little: a proxy, a firewall or a certificate reload can close the
-connections of a healthy process, and those of all its peers simultaneously. A peer is therefore
-reported down only if it has no stream open to this process either, and its port rejects new
-connections.
+**An exited process** (`is_down`). A closed connection alone proves little: a proxy, a firewall or a
+certificate reload can close the connections of a healthy process, and those of all its peers
+simultaneously. A peer is therefore reported down only if it has no stream open to this process
+either, and its port rejects new connections. The probe is a bare TCP connection that sends nothing,
+so it works the same with and without TLS.
 
-The probe is a bare TCP connection that sends nothing, so it works the same with and without TLS.
-The peer's kernel accepts it even while the process is busy or paused. A probe that gets no response
-is not evidence. A dead machine is detected by timeouts, as a partition is.
+**An unreachable machine** (`is_unreachable`). An unanswered connection attempt is not evidence,
+because a firewall or a full accept queue drops it too. This probe therefore uses an established
+connection, on which the peer's kernel acknowledges data even while the process is busy or paused.
+The local kernel counts the responses, so a blocked event loop here cannot miss one. A proxy
+acknowledges data itself, which hides a dead machine behind it.
 """
 
 import asyncio
 import socket
-from collections.abc import Callable
-from typing import Any, Final
+import sys
+from collections.abc import Awaitable, Callable
+from struct import Struct
+from typing import Any, Final, NamedTuple
 
+from labrpc.grpc.accepted_sockets import borrow_socket
 from labrpc.grpc.addresses import UNIX
 from labrpc.transport import Address
 
@@ -29,6 +35,65 @@ ACCEPTED_SECONDS: Final = 0.05
 """A probe that stays open for this long was accepted, even if it is reset later."""
 WATCH_SECONDS: Final = 0.5
 """How long a peer is examined. After that, an early report would save little time."""
+PINGS: Final = 2
+"""Number of consecutive pings that must go unacknowledged, because a single packet may be lost."""
+ACK_SECONDS: Final = 0.06
+"""Time to wait for an acknowledgment in addition to two round trips.
+
+Linux delays an acknowledgment for up to 40 ms or one round trip, whichever is longer.
+"""
+_TCP_INFO: Final = Struct("=24x I 40x I 68x 2I 80x I")
+
+
+class _TcpState(NamedTuple):
+    """The fields of Linux's `tcp_info` that `_TCP_INFO` selects."""
+
+    unacked_segments: int
+    round_trip_us: int
+    segments_received: int
+    unsent_bytes: int
+    peer_window: int
+
+    @property
+    def awaits_ack(self) -> bool:
+        """Whether data is pending, and not because a busy peer's receive buffer is full."""
+        is_stuck = 0 < self.unsent_bytes < self.peer_window  # for example, the link is down
+        return is_stuck or (self.unacked_segments > 0 and self.peer_window > 0)
+
+
+async def is_unreachable(
+    find_descriptors: Callable[[], Awaitable[list[int]]], ping: Callable[[], object]
+) -> bool:
+    """Return whether a peer's machine sends nothing although data is waiting for its response.
+
+    Args:
+        find_descriptors: Returns the established TCP connections to the peer.
+        ping: Sends a few bytes on one of them.
+    """
+    try:
+        descriptors = await find_descriptors()
+        before = [_tcp_state(each) for each in descriptors]
+        round_trip = max((state.round_trip_us for state in before), default=0) / 1e6
+        for _ in range(PINGS):
+            ping()
+            await asyncio.sleep(ACK_SECONDS + 2 * round_trip)
+            after = [_tcp_state(each) for each in descriptors]
+            if [s.segments_received for s in after] != [s.segments_received for s in before]:
+                return False
+            if not any(state.awaits_ack for state in after):
+                return False
+    except OSError:  # A closed socket or a DNS failure says nothing about the peer's machine.
+        return False
+    return True
+
+
+def _tcp_state(descriptor: int) -> _TcpState:
+    """Return a connection's state. Systems other than Linux 5.4 and later report only zeros."""
+    info = b""
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):  # the BSDs use another layout
+        with borrow_socket(descriptor) as connection:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    return _TcpState(*_TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0")))
 
 
 async def is_down(address: Address, is_connected: Callable[[], bool]) -> bool:

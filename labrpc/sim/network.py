@@ -8,7 +8,7 @@ unless reordering is enabled.
 Each process is a `SimTransport`. When it crashes, messages in flight *to* it are lost and its
 callers see a broken connection. Messages that it has already sent still arrive, as on a real
 network, which is the harder case for the protocol. A process that is killed or closed is also
-reported to its peers (`on_peer_down`), but one that loses power is not.
+reported to its peers (`on_peer_down`), but one that loses power must be probed (`is_unreachable`).
 """
 
 import asyncio
@@ -34,6 +34,7 @@ BYTES_PER_SECOND: Final = 125_000_000
 REDIAL_SECONDS: Final = 0.1
 PROBE_SECONDS: Final = (0.005, 0.02)
 """The minimum and maximum time that a process takes to confirm that a peer is down."""
+ACK_SECONDS: Final = 0.06  # as in `labrpc/grpc/liveness.py`
 RETRANSMIT_SECONDS_MAX: Final = 1.0
 UNQUEUED_SECONDS_MAX: Final = 0.0005  # shorter transmissions bypass the send queue
 GARBAGE_BYTES_MAX: Final = 8
@@ -372,6 +373,19 @@ class SimTransport:
     def on_peer_down(self, handler: PeerDownHandler) -> None:
         """See `Transport.on_peer_down`."""
         self._peer_down = handler
+
+    async def is_unreachable(self, to: str, ping: bytes) -> bool:
+        """See `GrpcTransport.is_unreachable`. Lost packets cause false reports; pauses do not."""
+        peer, network = Address(to), self.network
+        out, back = network.link(self.address, peer), network.link(peer, self.address)
+        round_trip = out.faults.delay_seconds_max + back.faults.delay_seconds_max
+        for _ in range(2):
+            self.channel(peer).send(ping)
+            is_lost = network.process(peer) is None or out.should_drop() or back.should_drop()
+            await asyncio.sleep(ACK_SECONDS + 2 * round_trip)
+            if not is_lost:
+                return False
+        return True
 
     async def close(self) -> None:
         """Stop serving, give running handlers the grace period, and close all connections."""

@@ -10,7 +10,7 @@ hosts.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import floor
@@ -40,6 +40,7 @@ from raft.host.pacing import Pacer
 from raft.host.quiescence import QuiescentRaft
 from raft.host.replica import Replica
 from raft.host.sender import Sender
+from raft.host.silent_leaders import report_unreachable_leaders
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.host.tracing import EntryTracer
 from raft.mypyc_attributes import mypyc_attr
@@ -190,6 +191,8 @@ class Host:
             self._run_housekeeping,
             "log compaction failed, so the Raft logs on this node keep growing",
         )
+        self._heard_at: dict[str, float] = {}  # when each address last sent a frame
+        self._leader_watch: asyncio.Task[None] | None = None
 
     def messages_dropped(self) -> "Counter[str]":
         """Return the number of incoming messages that the host or a core dropped, by reason."""
@@ -361,6 +364,7 @@ class Host:
         if authenticated_as and frame.node != authenticated_as:
             self.dropped[SENDER_MISMATCH] += 1
             return
+        self._heard_at[frame.address] = self._loop.time()
         if not frame.has_disk_space:
             self._full_nodes[frame.node] = None
         elif self._full_nodes:
@@ -411,6 +415,23 @@ class Host:
         """Start early elections in the groups that the process at `address` led until it died."""
         for replica in self.replicas.values():
             replica.on_peer_down(address)
+
+    def watch_leaders(self, is_unreachable: Callable[[str, bytes], Awaitable[bool]]) -> None:
+        """Start early elections whenever a leader's machine stops responding, until `stop`.
+
+        Args:
+            is_unreachable: Sends a frame to an address, and returns whether the machine there
+                failed to acknowledge it.
+        """
+        self._leader_watch = start_supervised_task(
+            lambda: report_unreachable_leaders(
+                self._config,
+                self.replicas.values(),
+                self._heard_at,
+                lambda address: is_unreachable(address, self._codec.pack([])),
+            ),
+            "probing leaders failed, so only the election timeout detects a dead machine",
+        )
 
     # Free disk space
 
@@ -738,6 +759,8 @@ class Host:
         """Stop all replicas immediately. Saves that are in flight may still complete."""
         self._closed = True
         self._housekeeper.cancel()
+        if self._leader_watch is not None:
+            self._leader_watch.cancel()
         if self._timer is not None:
             self._timer.cancel()
         for replica in self.replicas.values():

@@ -100,6 +100,7 @@ class Node:
         )
         transport.listen(self.host.receive)
         transport.on_peer_down(self.host.on_peer_down)
+        self.host.watch_leaders(transport.is_unreachable)
         for record in self.host.records():
             await self.start_replica(record.gid)
         return self.host
@@ -166,6 +167,8 @@ class World:
         """Add a node's replica as the product does: through the log, then by a command."""
         node = await self.add_node(name)
         leader = await self.leader()
+        core = leader.replica.core
+        await self.until(lambda: core.log.membership_index <= core.commit)
         leader.replica.change_members(add=[(NodeId(name), node.address)])
         added = leader.replica.core.membership.learners[-1]
         assert node.host is not None
