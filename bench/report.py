@@ -57,6 +57,7 @@ Results: TypeAlias = Mapping[str, Found]
 SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "clients": ("bench --publish", headline.clients),
     "failover": ("bench --publish --rows failover", headline.failover),
+    "elections": ("bench.elections", headline.elections),
     "transfer": ("bench.handover", sizing.transfer),
     "handover": ("bench.handover", sizing.handover),
     "join": ("bench.join", sizing.join),

@@ -14,12 +14,19 @@ from bench.clients import (
     ROWS,
 )
 from bench.cpu_quota import PERIOD_US
-from bench.failover import ETCD_TIMEOUT_SECONDS
+from bench.elections import (
+    BUSY_PROCESSES_PER_CORE,
+    DELAY_SECONDS,
+    PAUSE_INTERVAL_SECONDS,
+    PAUSE_SECONDS,
+)
+from bench.failover import ETCD_TIMEOUT_SECONDS, HANG, KILL, POWER_LOSS
 from bench.measuring import median
 from bench.pages.tables import Found, Section, build, ratio, span, spread, table
 from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
 
 TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
+FAULT_TITLES: Final = {KILL: "is killed", HANG: "hangs", POWER_LOSS: "loses power"}
 BUSY_CORES: Final = 0.8
 """A single-threaded load generator that uses more of a core than this may limit the rate."""
 SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
@@ -124,24 +131,61 @@ def tables(found: Found) -> Section:
 def failover(found: Found) -> Section:
     yield "## Failover\n"
     yield (
-        "One blocking client writes continuously while the leader gets `kill -9`. The outage is "
-        "the longest gap between two acknowledged writes, with default election timeouts. "
-        "shardkv's client retries by itself. etcd's does not, so the benchmark connects it to a "
-        "surviving node and retries each call that fails or takes "
-        f"{ETCD_TIMEOUT_SECONDS * 1000:.0f} ms. A frozen or disconnected leader takes longer to "
-        "replace, because only the election timeout detects it.\n"
+        "One blocking client writes continuously while the leader fails. The outage is the longest "
+        "gap between two acknowledged writes, with default election timeouts. A hang is `SIGSTOP`, "
+        "and a power loss also drops the node's packets. shardkv's client retries by itself. "
+        "etcd's does not, so the benchmark connects it to a surviving node and retries each call "
+        f"that fails or takes {ETCD_TIMEOUT_SECONDS * 1000:.0f} ms.\n"
     )
     yield outage_table(found)
 
 
 def outage_table(found: Found) -> str:
     lines = []
-    for store, kills in found["stores"].items():
-        seconds = [kill["seconds"] for kill in kills]
-        times = (f"{value:.2f}" for value in (median(seconds), min(seconds), max(seconds)))
-        lines.append((store, len(kills), *times, sum(kill["errors"] for kill in kills)))
-    head = ("Store", "Kills", "Median outage, s", "Minimum, s", "Maximum, s", "Failed calls")
+    for fault, title in FAULT_TITLES.items():
+        for store in found["stores"]:
+            if trials := _trials(found, store, fault):
+                seconds = [trial["seconds"] for trial in trials]
+                times = (f"{value:.2f}" for value in (median(seconds), max(seconds)))
+                errors = sum(trial["errors"] for trial in trials)
+                lines.append((title, store, len(trials), *times, errors))
+    head = ("The leader", "Store", "Trials", "Median outage, s", "Worst, s", "Failed calls")
     return table(head, lines)
+
+
+def _trials(found: Found, store: str, fault: str) -> list[Found]:
+    """Return a store's trials of one fault. Results that name no fault are kills."""
+    return [trial for trial in found["stores"][store] if trial.get("fault", KILL) == fault]
+
+
+def _outage_sentence(found: Found) -> str:
+    clauses: list[str] = []
+    for fault, title in FAULT_TITLES.items():
+        if _trials(found, OURS, fault):
+            ours, theirs = (_median(_trials(found, s, fault), "seconds") for s in (OURS, ETCD))
+            subject = "it" if clauses else "the leader"
+            clauses.append(f"in {ours:.2f} s (etcd: {theirs:.2f} s) if {subject} {title}")
+    listed = " and ".join(filter(None, (", ".join(clauses[:-1]), clauses[-1])))
+    return f"At the median, writes resume {listed}.\n"
+
+
+def elections(found: Found) -> Section:
+    descriptions = {
+        "overloaded": f"Bulk writes, and {BUSY_PROCESSES_PER_CORE} busy processes per core",
+        "distant": (
+            f"{DELAY_SECONDS * 1000:.0f} ms each way between nodes; the leader pauses for "
+            f"{PAUSE_SECONDS:g} s every {PAUSE_INTERVAL_SECONDS:g} s"
+        ),
+    }
+    yield (
+        "A leader that is only busy or far away should stay in place. Each of these conditions "
+        f"lasted {found['about']['options']['seconds']} s:\n"
+    )
+    lines = [
+        (descriptions[name], f"{result['writes']:,}", result["elections"])
+        for name, result in found["scenarios"].items()
+    ]
+    yield table(("Condition", "Keys written", "Elections"), lines)
 
 
 def readme(loads: Found, outages: Found) -> Section:
@@ -173,8 +217,7 @@ def readme(loads: Found, outages: Found) -> Section:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
     if problems(loads):
         yield "**Warning:** this run had problems, which the performance page lists.\n"
-    ours, theirs = (median(k["seconds"] for k in outages["stores"][s]) for s in (OURS, ETCD))
-    yield f"After `kill -9` of the leader, writes resume in {ours:.2f} s (etcd: {theirs:.2f} s).\n"
+    yield _outage_sentence(outages)
 
 
 def etcd_wins(found: Found) -> str:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,11 +12,14 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown
+from shardkv.server.authorization import RestrictedCaller
 from shardkv.types import KEEP, Put
 from shardkv.util.backoff import BACKOFF_SECONDS_MAX
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
+from tests.support.limited_users import AuthorizedCluster, shard_of, with_users
 from tests.support.seeds import some
+from tests.support.users import READER
 
 NOTICE_SECONDS = 0.1
 """How long after the election a waiting call may finish."""
@@ -80,9 +84,9 @@ async def seconds_of(call: Awaitable[object]) -> float:
     return asyncio.get_running_loop().time() - started
 
 
-async def election(cluster: SimCluster, old: SimNode) -> None:
+async def election(cluster: SimCluster, old: SimNode, gid: int = 1) -> None:
     while True:
-        servers = cluster.servers(cluster.gids[0])
+        servers = cluster.servers(gid)
         if any(each.rsm.is_leader and each.leader().node != old.address for each in servers):
             return
         await asyncio.sleep(0.002)
@@ -195,5 +199,56 @@ def test_a_probe_that_finds_the_leader_adds_no_log_entry() -> None:
         assert await seconds_of(kv.get("key")) < PROBE_DELAY_SECONDS + NOTICE_SECONDS
 
         assert max(each.replica.applied for each in servers) == before
+
+    run(main())
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_read_only_user_finds_the_new_leader_without_being_denied(
+    version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    denials = []
+    monkeypatch.setattr(RestrictedCaller, "deny", lambda _, error: denials.append(error))
+
+    async def scenario(world: AuthorizedCluster) -> None:
+        kv = world.clerk(READER, version)
+        await kv.get("web/a")
+        gid, leader = world.leader_of(shard_of(b"web/a"))
+        world.cluster.nodes[leader].pause()
+        await election(world.cluster, world.cluster.nodes[leader], gid)
+
+        assert await seconds_of(kv.get("web/a")) < PROBE_DELAY_SECONDS + NOTICE_SECONDS
+        world.cluster.nodes[leader].resume()
+
+    with_users(scenario)
+    assert denials == []
+
+
+@pytest.mark.parametrize("seed", some(range(4)))
+def test_an_idle_watch_follows_a_leader_that_the_client_does_not_know_as_a_member(
+    seed: int,
+) -> None:
+    """All members but the leader have changed since the client fetched its view."""
+
+    async def main() -> None:
+        cluster, kv = await start(f"members/{seed}")
+        watcher, _ = cluster.client()
+        watch = await watcher.watch(key="key")
+        await asyncio.sleep(1)
+        view = watcher._internals.engine.shared.view
+        current, gid, old = view.view, cluster.gids[0], leader_of(cluster)
+        record = current.directory.groups[gid]
+        members = [
+            each if each.address == old.address else each._replace(address=f"gone {each.node}")
+            for each in record.members
+        ]
+        groups = {**current.directory.groups, gid: record._replace(members=tuple(members))}
+        view.view = current._replace(directory=replace(current.directory, groups=groups))
+        old.pause()
+
+        await kv.put("key", "new")
+
+        async with asyncio.timeout(3):
+            assert (await anext(watch)).value == b"new"
 
     run(main())
