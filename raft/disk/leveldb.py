@@ -40,7 +40,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from sys import maxsize
-from time import perf_counter, sleep
+from time import perf_counter, sleep, thread_time
 from typing import Final, NoReturn
 
 import plyvel
@@ -429,6 +429,8 @@ class LevelDB:
         rows = rows_between(
             self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=self._large
         )
+        if self.space.on_slow_scan is not None:
+            rows = self.space.time_seek(rows, lo, hi, reverse)
         return merge_writes(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
 
     def heads(
@@ -447,7 +449,7 @@ class LevelDB:
             start, stop = min(lo for lo, _ in ranges), max(hi for _, hi in ranges)
             writes = self._buffer.writes_in(start, stop)
         keys = [key for key, _ in writes]
-        found = []
+        found, started = [], thread_time()
         try:
             raw = self._db.raw_iterator(verify_checksums=True, fill_cache=True)
             try:
@@ -473,6 +475,7 @@ class LevelDB:
                 raw.close()
         except (plyvel.Error, ValueDamaged) as error:
             self._fail(error)
+        self.space.record_scan(started, ranges, found, skip)
         return found
 
     def _prepare_scan(self) -> None:

@@ -17,12 +17,13 @@ import plyvel
 
 from raft import file_checks
 from raft.disk import dead_space
-from raft.disk.dead_space import Row, SizedRange, Table
+from raft.disk.dead_space import PIECE_BYTES, Row, SizedRange, Table
 from raft.disk.large_values import LargeValues
 from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_options import MIB, LevelDBOptions
 from raft.disk.leveldb_reclaim import Reclaimer
-from raft.disk.leveldb_rows import KEYSPACE_END
+from raft.disk.leveldb_rows import KEYSPACE_END, rows_from
+from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.worker import Job, Worker, resolve_future
 from raft.errors import RaftError
 
@@ -31,6 +32,11 @@ SPARE_BYTES: Final = 16 * MIB
 FLUSH_SPARE_BYTES: Final = 4 * MIB
 """The same for a flush, which is brief and ends by deleting the WAL file."""
 UNLINK_POLL_SECONDS: Final = 0.01
+SCAN_SECONDS: Final = 3e-5
+SEEK_SECONDS: Final = 1e-5
+ROW_SECONDS: Final = 2e-6
+BYTE_SECONDS: Final = 1e-9
+"""A scan is *slow* if it takes more CPU time than this for itself and each seek, row and byte."""
 
 T = TypeVar("T")
 
@@ -72,6 +78,13 @@ class DatabaseSpace:
         self._size = parts.reclaimer.size
         self.written = 0
         """The approximate number of bytes passed to LevelDB since the database was opened."""
+        self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
+        """Called with the excess CPU time of each slow scan, and the ranges that it passed over."""
+        self._stored = partial(
+            dead_space.stored_bytes,
+            block_bytes=parts.options.block_bytes,
+            compressed=parts.options.compression is not None,
+        )
 
     @property
     def obsolete_bytes(self) -> int:
@@ -121,6 +134,35 @@ class DatabaseSpace:
     async def estimate(self) -> SpaceEstimate:
         """Estimate the dead space of every piece of the tables."""
         return await self._in_background(self._estimate)
+
+    def record_scan(
+        self, started: float, ranges: Sequence[Range], found: Sequence[RangeHead], skip: int = 0
+    ) -> None:
+        """Report a call of `heads` that began at the `thread_time` `started`, if it was slow."""
+        excess = thread_time() - started - SCAN_SECONDS - len(found) * SEEK_SECONDS
+        if excess > 0:
+            excess -= sum([len(rows) * ROW_SECONDS + n * BYTE_SECONDS for rows, _, n in found])
+        if excess > 0 and self.on_slow_scan is not None:
+            passed = [
+                (lo, hi if head.is_complete else lo[:skip] + head.rows[-1][0])
+                for (lo, hi), head in zip(ranges, found, strict=False)
+            ]
+            self.on_slow_scan(excess, passed)
+
+    def time_seek(self, rows: Iterator[Row], lo: bytes, hi: bytes, reverse: bool) -> Iterator[Row]:
+        """Yield the rows of a range scan, and report it if finding the first one was slow."""
+        started = thread_time()
+        head = first_rows(rows, 1, 1, 0)
+        if reverse and head.rows:
+            self.record_scan(started, [(head.rows[0][0], hi)], [head._replace(is_complete=True)])
+        else:
+            self.record_scan(started, [(lo, hi)], [head])
+        yield from head.rows
+        yield from rows
+
+    async def find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]:
+        """Return the pieces in which these scans step over many dead rows. Call `flush` first."""
+        return await self._in_background(partial(self._find_dead_pieces, ranges))
 
     async def compact(self, piece: SizedRange) -> int:
         """Rewrite a piece without its dead rows, and return by how many bytes the tables shrank.
@@ -185,11 +227,6 @@ class DatabaseSpace:
 
     def _estimate(self) -> SpaceEstimate:
         parts, started = self._parts, thread_time()
-        stored = partial(
-            dead_space.stored_bytes,
-            block_bytes=parts.options.block_bytes,
-            compressed=parts.options.compression is not None,
-        )
         found = []
         raw = parts.db.raw_iterator(verify_checksums=True, fill_cache=False)
         try:
@@ -198,11 +235,32 @@ class DatabaseSpace:
                 if parts.reclaimer.is_closing:
                     break
                 rows = _scan_next_range(raw, lo, hi)
-                dead = dead_space.dead_bytes(lo, disk_bytes, rows, self._size, stored)
+                dead = dead_space.dead_bytes(lo, disk_bytes, rows, self._size, self._stored)
                 found.append(SizedRange((lo,), hi, disk_bytes, dead))
         finally:
             raw.close()
         return SpaceEstimate(dead_space.join_pieces(found), thread_time() - started)
+
+    def _find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]:
+        parts, end = self._parts, b""
+        pieces: list[SizedRange] = []
+        with contextlib.closing(parts.db.raw_iterator(verify_checksums=True)) as raw:
+            for start, hi in sorted(ranges):
+                if hi <= end or parts.reclaimer.is_closing:
+                    continue
+                raw.seek(hi)  # LevelDB stops only at a live row, even if that is beyond the range
+                lo, end = max(start, end), raw.key() if raw.valid() else KEYSPACE_END
+                if (size := self._size(lo, end)) > PIECE_BYTES:
+                    continue  # `estimate` finds this much dead space, and cuts it into pieces
+                dead = size - self._stored(list(rows_from(raw, lo, end)))
+                if dead < size / 3 + parts.options.block_bytes:  # sizes count whole blocks
+                    continue
+                joined = SizedRange((), end, 0, 0)
+                if pieces and self._size(pieces[-1].starts[0], end) <= PIECE_BYTES:
+                    joined = pieces.pop()  # each piece costs a flush
+                starts = (*joined.starts, lo, end)
+                pieces.append(SizedRange(starts, end, joined.size + size, joined.dead + dead))
+        return pieces
 
     async def _in_background(self, work: Callable[[], T]) -> T:
         return await self._run(self._parts.reclaimer.compaction_worker(), work)

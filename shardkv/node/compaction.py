@@ -4,11 +4,16 @@ Deleted data stays on disk in four places: the Raft log, LevelDB's WAL files, it
 large-value files. LevelDB and the host clean these up only as a side effect of further writes. This
 service does it when those writes do not come. Every node runs it for its own disk, whatever the
 roles of its replicas, and nothing is replicated. `compaction_policy.py` has the schedule.
+
+Deleted rows also slow down every scan that steps over them, even if they take little space, as
+those of a lock's queue do. The ranges of slow scans are therefore compacted too. Time only prompts
+a measurement; the dead space that it finds decides.
 """
 
 import asyncio
 import contextlib
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -17,6 +22,7 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
+from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
@@ -33,12 +39,14 @@ log = logging.getLogger("shardkv.compaction")
 
 GARBAGE_SECONDS: Final = 60.0
 """How long a request waits for the rows of moved shards and removed replicas to be deleted."""
+SLOW_RANGES_MAX: Final = 1024
 
 
 class Space(Protocol):
     """The disk space of one database. See `raft.disk.leveldb_space.DatabaseSpace`."""
 
     written: int
+    on_slow_scan: Callable[[float, Sequence[Range]], None] | None
 
     @property
     def obsolete_bytes(self) -> int: ...
@@ -52,6 +60,8 @@ class Space(Protocol):
     async def discard_old_wal(self) -> None: ...
 
     async def estimate(self) -> SpaceEstimate: ...
+
+    async def find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]: ...
 
     async def compact(self, piece: SizedRange) -> int: ...
 
@@ -159,7 +169,9 @@ class Compactor:
     async def _run(self) -> None:
         try:
             while True:
-                await self._sleep(CHECK_SECONDS)
+                check_at = self._clock() + CHECK_SECONDS
+                while ranges := await self._wait_for_slow_scan(check_at):
+                    await self._compact_slow_ranges(ranges)
                 requested = self._requested.is_set()
                 await (self._serve_requests() if requested else self._periodic_check())
         except StorageFailed:  # the database has reported it, and accepts no more work
@@ -170,6 +182,35 @@ class Compactor:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._requested.wait()
+
+    async def _wait_for_slow_scan(self, until: float) -> Sequence[Range]:
+        """Return the ranges of slow scans, or nothing at time `until` or if there is a request."""
+        database = self.databases[DATA_DATABASE]
+        slow: deque[Range] = deque(maxlen=SLOW_RANGES_MAX)
+
+        def on_slow_scan(seconds: float, ranges: Sequence[Range]) -> None:
+            slow.extend(ranges)
+            if not self._should_postpone() and database.policy.record_slow_scan(seconds):
+                self._requested.set()
+
+        database.space.on_slow_scan = on_slow_scan if self._clock() < until else None
+        await self._sleep(until - self._clock())
+        database.space.on_slow_scan = None
+        if self._requests or not self._requested.is_set():
+            return ()
+        self._requested.clear()
+        return slow
+
+    async def _compact_slow_ranges(self, ranges: Sequence[Range]) -> None:
+        database = self.databases[DATA_DATABASE]
+        started, before = self._clock(), database.compactions
+        if await self._can_flush(DATA_DATABASE):
+            await database.space.drain_buffer()
+            await database.space.flush()  # only rows in tables can be measured and compacted
+            if pieces := await database.space.find_dead_pieces(ranges):
+                await self._compact(DATA_DATABASE, pieces, requested=False, surveyed=False)
+        is_done = database.compactions > before
+        database.policy.record_cleanup(self._clock() - started if is_done else None)
 
     async def _periodic_check(self) -> None:
         await self._discard_old_wal()
@@ -245,12 +286,18 @@ class Compactor:
         database.dead_bytes = sum(piece.dead for piece in survey.pieces)
         return survey
 
-    async def _compact(self, name: str, pieces: Sequence[SizedRange], *, requested: bool) -> None:
+    async def _compact(
+        self, name: str, pieces: Sequence[SizedRange], *, requested: bool, surveyed: bool = True
+    ) -> None:
         """Compact pieces one at a time.
 
         An automatic compaction rests after each piece for as long as the piece took, because
         LevelDB has only one thread for the flushes and compactions of both databases. It also gives
         way to a request.
+
+        Args:
+            surveyed: Whether a survey found the pieces. Those of slow scans may be frequent, so
+                they must not delay the next survey or fill the log.
         """
         database = self.databases[name]
         expected = freed = done = 0
@@ -267,7 +314,7 @@ class Compactor:
             took = self._clock() - started
             done, expected, freed = done + 1, expected + piece.dead, freed + shrunk
             seconds += took
-            database.dead_bytes -= piece.dead
+            database.dead_bytes -= piece.dead if surveyed else 0
             if not requested:
                 await self._sleep(took)
         self._set_deferred(name, deferred)
@@ -276,13 +323,13 @@ class Compactor:
         if done:
             await database.space.flush()
             database.policy.record_flush(self._clock())
-            if not requested:
+            if surveyed and not requested:
                 database.policy.record_compaction(self._clock(), seconds, expected, freed)
             database.compactions += 1
             database.freed_bytes += freed
             database.seconds += seconds
             facts = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
-            log.info("compacted", extra=facts)
+            log.log(logging.INFO if surveyed else logging.DEBUG, "compacted", extra=facts)
 
 
 async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:

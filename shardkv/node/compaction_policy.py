@@ -32,6 +32,11 @@ FUTILE_SHARE: Final = 0.25
 BACKOFF_SECONDS: Final = CHECK_SECONDS
 """The first backoff is short, because a compaction also looks futile if LevelDB was faster."""
 BACKOFF_SECONDS_MAX: Final = 7 * 24 * 3600.0
+WASTE_SECONDS_MIN: Final = 0.05
+WASTE_SECONDS_MAX: Final = 2.0
+"""The bounds on the CPU time that slow scans must waste before their ranges are measured."""
+WASTE_SHARE: Final = 0.5
+"""After such a compaction, scans must waste this fraction of its duration before the next one."""
 
 
 class CompactionPolicy:
@@ -49,6 +54,7 @@ class CompactionPolicy:
         self._futile_until = -inf
         self._held_back = False  # whether the backoff prevented a compaction
         self._backoff = BACKOFF_SECONDS
+        self._wasted, self._waste_max = 0.0, WASTE_SECONDS_MIN
 
     def observe(self, written: int) -> None:
         """Record the total number of bytes written to the database."""
@@ -116,6 +122,16 @@ class CompactionPolicy:
             self._backoff = min(4 * self._backoff, BACKOFF_SECONDS_MAX)
         else:
             self._futile_until, self._backoff = -inf, BACKOFF_SECONDS
+
+    def record_slow_scan(self, seconds: float) -> bool:
+        """Record a scan's excess CPU time, and return whether to examine the slow ranges now."""
+        self._wasted += seconds
+        return self._wasted >= self._waste_max
+
+    def record_cleanup(self, seconds: float | None) -> None:
+        """Record how long a slow scan's pieces took to compact, or None if none was compacted."""
+        limit = 2 * self._waste_max if seconds is None else seconds * WASTE_SHARE
+        self._wasted, self._waste_max = 0.0, min(max(limit, WASTE_SECONDS_MIN), WASTE_SECONDS_MAX)
 
     def _delay_survey(self, now: float, seconds: float) -> None:
         self._survey_from = max(self._survey_from, now + min(seconds, PAUSE_SECONDS_MAX))

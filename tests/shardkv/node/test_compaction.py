@@ -1,7 +1,7 @@
 """Tests for the compaction schedule, in virtual time and on a model of a database's space."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
@@ -9,6 +9,7 @@ from labrpc.errors import Refused
 from labrpc.sim.loop import run
 from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
+from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
 from shardkv.limits import MIB
 from shardkv.node.compaction import Compactor
@@ -17,6 +18,8 @@ from shardkv.node.compaction_policy import (
     COMPACTION_SHARE,
     POSTPONE_SECONDS_MAX,
     SURVEY_SHARE,
+    WASTE_SECONDS_MAX,
+    WASTE_SHARE,
 )
 
 PIECE = 16 * MIB
@@ -34,10 +37,23 @@ class ModelSpace:
         self.survey_seconds = 0.0
         self.overestimates = self.is_full = self.is_moving = False
         self.error: Exception | None = None
+        self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
 
     def delete(self, piece: int, size: int) -> None:
         self.dead[piece] += size
         self.written += 100
+
+    async def scan_slowly(self, piece: int, seconds: int, *, dead: int = 0) -> None:
+        """Waste a millisecond on one piece 100 times a second, with this much always dead."""
+        for _ in range(100 * seconds):
+            self.sizes[piece], self.dead[piece] = 2 * dead, dead
+            if self.on_slow_scan is not None:
+                self.on_slow_scan(0.001, [(bytes([piece]), b"")])
+            await asyncio.sleep(0.01)
+
+    async def find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]:
+        numbers = {lo[0] for lo, _ in ranges if self.dead[lo[0]]}
+        return [SizedRange((bytes([n]),), b"", self.sizes[n], self.dead[n]) for n in numbers]
 
     async def check_free_space(self) -> None:
         if self.is_full:
@@ -276,3 +292,46 @@ async def test_a_storage_failure_stops_compaction(space: ModelSpace, compactor: 
             await compactor.compact()
     await asyncio.sleep(HOUR)
     assert space.surveys == 1
+
+
+@scenario
+async def test_slow_scans_get_a_small_range_compacted_at_once(
+    space: ModelSpace, _: Compactor
+) -> None:
+    await space.scan_slowly(3, 1, dead=MIB // 10)
+    assert (space.compacted, space.surveys) == ([3], 0)
+
+
+@scenario
+async def test_scans_that_are_slow_without_dead_rows_back_off_and_rewrite_nothing(
+    space: ModelSpace, _: Compactor
+) -> None:
+    await space.scan_slowly(3, 5 * MINUTE)
+    assert space.compacted == []
+    assert 0 < space.flushes <= 10 + 5 * MINUTE * 0.1 / WASTE_SECONDS_MAX
+
+
+@scenario
+async def test_constant_slow_scans_neither_compact_all_the_time_nor_starve_the_survey(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    scans = asyncio.create_task(space.scan_slowly(3, 5 * MINUTE, dead=MIB // 10))
+    await asyncio.sleep(MINUTE)
+    space.delete(7, PIECE)
+    await asyncio.sleep(3 * CHECK_SECONDS)
+    assert 7 in space.compacted
+    assert (await compactor.compact()).incomplete == ""
+    await scans
+    assert 10 < space.compacted.count(3) <= 5 * MINUTE * 0.1 / WASTE_SHARE / 2
+
+
+@scenario
+async def test_slow_scans_write_nothing_to_a_full_disk_or_during_a_move(
+    space: ModelSpace, _: Compactor
+) -> None:
+    for space.is_full, space.is_moving in ((True, False), (False, True)):
+        await space.scan_slowly(3, MINUTE, dead=MIB // 10)
+        assert (space.flushes, space.compacted) == (0, [])
+    space.is_moving = False
+    await space.scan_slowly(3, MINUTE, dead=MIB // 10)
+    assert 3 in space.compacted
