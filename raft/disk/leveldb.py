@@ -211,10 +211,8 @@ class LevelDB:
         """Called once, when a batch from `write` is first stored while large-value files exist."""
         self.syncs: Final = Histogram()
         """The latency of synced batches."""
-        self.buffer_reads = 0
-        """The number of point reads served from the write buffer."""
-        self.table_reads = 0
-        """The number of point reads that went to LevelDB."""
+        self.buffer_reads = self.table_reads = 0
+        """The numbers of point reads served from the write buffer and from LevelDB."""
 
     def _make_space(self, options: LevelDBOptions) -> DatabaseSpace:
         return DatabaseSpace(
