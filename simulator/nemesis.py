@@ -62,10 +62,11 @@ NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
 - `hinted-handoff`: Nodes accept hinted writes while the quorum is unavailable
   (`simulator/hinted_runs.py`).
 """
-OPTIONAL_FAULTS: Final = ("read-leases",)
+OPTIONAL_FAULTS: Final = ("read-leases", "bulk")
 """Fault types that no seed draws, and that can be added to an ordinary run by name.
 
 - `read-leases`: Most nodes use read leases, on drifting clocks (`simulator/read_leases.py`).
+- `bulk`: More clients write many keys at once, as `put_many` does (`simulator/bulk_writers.py`).
 """
 FAULT_ALIASES: Final = {"bereft": "quorum-loss", "extinct": "group-loss", "kept": "hinted-handoff"}
 """Names that earlier releases used, which `--faults` and `--also` still accept."""
@@ -74,7 +75,7 @@ INJECTED_ELSEWHERE: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
         "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
-        "read-leases",
+        "read-leases", "bulk",
     }
 )  # fmt: skip
 """Fault types injected by the workload, the operator, the loop or patched code instead."""

@@ -28,6 +28,7 @@ from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from simulator.bounds import ResourceBounds
 from simulator.bugs import injected_bug
+from simulator.bulk_writers import BULK, BulkWriters
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker, answer_seconds, check_clean_shutdown
 from simulator.fault_points import FaultPoints
@@ -257,6 +258,9 @@ class Scenario:
         changing = [one.make_changes(config.seconds, config.change_pause_max) for one in operators]
         if READ_LEASES in self.faults:
             changing.append(LeaseReaders(cluster, chance.rng("lease readers")).run(config.seconds))
+        if BULK in self.faults:
+            bulk = BulkWriters(cluster, chance.rng("bulk writers"), config.workload, self.history)
+            changing.append(bulk.run_for(config.seconds))
         await asyncio.gather(injecting, *changing)
         workload.stop()
         weaker.stop()

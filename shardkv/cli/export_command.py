@@ -40,9 +40,9 @@ from shardkv.interchange.native import (
     canonical_line,
     starts_with_header,
 )
-from shardkv.interchange.omissions import Omission, warnings_for
+from shardkv.interchange.omissions import Omission, is_plain, warnings_for
 from shardkv.interchange.rows import ExportResult
-from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
+from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, json_line
 from shardkv.limits import MIB
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import ListEntry
@@ -100,9 +100,8 @@ class ExportWriter:
     def add(self, row: ListEntry, ttl: float | None = None) -> None:
         """Write a key, its value and its remaining TTL in seconds."""
         assert row.value is not None, "exported rows must include values"
-        fields = text_fields("key", row.key) | text_fields("value", row.value)
-        expiry = {} if ttl is None else {"ttl_ms": round(ttl * 1000)}
-        self._write({**fields, "version": row.version, **expiry})
+        expiry = "" if ttl is None else f',"ttl_ms":{round(ttl * 1000)}'
+        self._write_line(json_line(row.key, row.value, f',"version":{row.version}{expiry}'))
         self.rows += 1
 
     def add_part(self, part: FilePart) -> None:
@@ -113,7 +112,9 @@ class ExportWriter:
         self.rows += not part.at
 
     def _write(self, fields: dict[str, Any]) -> None:
-        line = canonical_line(fields)
+        self._write_line(canonical_line(fields))
+
+    def _write_line(self, line: bytes) -> None:
         self._digest.update(line)
         self.bytes += len(line)
         self._buffer += line
@@ -430,6 +431,9 @@ async def write_rows(
         )
 
     async for row, ttl in with_ttls(store, rows):
+        if ttl is None and is_plain(row.key, row.value or b"") and not writer.is_full:
+            writer.add(row)
+            continue
         try:
             await add(row, ttl)
         except (IsAFile, NotAFile):

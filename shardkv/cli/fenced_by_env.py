@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.key_range import KeyRange
 from shardkv.client.range_delete import key_range, prefix_range
 from shardkv.client.recipes.fenced import Fenced, forward_read
@@ -102,6 +103,9 @@ class FencedClerk:
     ) -> Version:
         _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.put(key, value, ttl=ttl, if_version=if_version, timeout=timeout)
+
+    async def _put_each(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Sequence[Version]:
+        return await gather_all(self.put(key, value, ttl=ttl) for key, value, ttl in rows)
 
     async def append(
         self,

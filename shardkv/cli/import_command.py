@@ -30,15 +30,8 @@ from shardkv.cli.file_transfer import (
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
-from shardkv.interchange.native import (
-    ExpiringRow,
-    FilePart,
-    read_export,
-    starts_with_header,
-    ttl_of,
-)
+from shardkv.interchange.native import ExportRows, read_export, starts_with_header
 from shardkv.interchange.omissions import Omission, warnings_for
-from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.interchange.source import Source, check_export, open_rereadable
 from shardkv.interchange.writers import WRITERS
@@ -223,7 +216,7 @@ async def _import_export(
         with _report_malformed(source):
             writer = await prepare_import(store, export, prefix, options)
         with progress(export.rows) as advance:
-            return await put_rows(store, read_export(file), prefix, advance, store.files, writer)
+            return await put_rows(store, read_export(file), writer, advance)
 
 
 @contextmanager
@@ -260,89 +253,40 @@ def _warn(messages: Iterable[str]) -> None:
 async def _import_rows(
     request: Request, source: Path, rows: Source, prefix: bytes, options: ImportOptions
 ) -> ImportProgress:
-    from shardkv.client.import_export import Importer, duplicates_warning, prepare_import
+    from shardkv.client.import_export import duplicates_warning, prepare_import
 
     async with request.store(writes=True) as store:
         with _report_malformed(source):
             writer = await prepare_import(store, rows, prefix, options)
         if rows.duplicates:
             _warn([duplicates_warning(rows)])
-        started = time.monotonic()
         with progress(rows.rows) as advance:
-            importer = Importer(store, writer, advance)
-            try:
-                with _with_progress_in_errors(lambda: f"{importer.progress()}. A write failed"):
-                    await importer.write(rows)
-            except asyncio.CancelledError:
-                click.echo(f"shardkv import: {importer.progress()}", err=True)
-                raise
-    return ImportProgress(
-        importer.rows - rows.duplicates - writer.skipped_rows,
-        importer.size,
-        seconds=time.monotonic() - started,
-        duplicates=rows.duplicates,
-        empty_keys=rows.empty_keys,
-        omitted=writer.omitted,
-    )
+            tally = await put_rows(store, rows, writer, advance)
+    tally.files -= rows.duplicates
+    tally.duplicates, tally.empty_keys = rows.duplicates, rows.empty_keys
+    return tally
 
 
 async def put_rows(
     store: "Clerk",
-    rows: Iterator[tuple[bytes, bytes] | ExpiringRow | FilePart],
-    prefix: bytes = b"",
+    rows: Source | ExportRows,
+    writer: "RowImporter",
     advance: Callable[[int], None] = lambda _: None,
-    files: "Files | None" = None,
-    writer: "RowImporter | None" = None,
 ) -> ImportProgress:
-    """Write each row of a validated export, limiting the number of rows and bytes in flight.
+    """Write the rows of a validated file with the `writer` that `prepare_import` returned."""
+    from shardkv.client.import_export import Importer
 
-    Args:
-        files: The destination for rows that are file parts.
-        writer: The result of `prepare_import`. It is required if the rows have Redis collections.
-    """
-    from shardkv.client.row_import import RowImporter
-
-    importer = writer or RowImporter(store, prefix, CollectionSurvey())
-    tally = ImportProgress(omitted=importer.omitted)
-    semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
-    started = time.monotonic()
-
-    whole = asyncio.Lock()  # A file's parts are consecutive and must go to one worker.
-
-    async def next_row() -> object:
-        return next(rows)
-
-    async def put_file(part: FilePart) -> None:
-        assert files is not None, "importing an export that contains files requires `files`"
-        if await importer.put_file(files, part, next_row):
-            tally.files += 1
-            tally.bytes += part.size
-
-    async def worker() -> None:
-        while True:
-            async with whole:
-                row = next(rows, None)
-                if isinstance(row, FilePart):
-                    await put_file(row)
-                    advance(1)
-                    continue
-                if row is None:
-                    return
-                key, value = row[0], row[1]
-                # Acquire under the lock, so that the writes start in order.
-                await semaphore.acquire(len(value))
-            try:
-                if await importer.put(key, value, ttl_of(row)):
-                    tally.files += 1
-                    tally.bytes += len(value)
-            finally:
-                await semaphore.release(len(value))
-            advance(1)
-
-    with _with_written_count(tally):
-        await run_workers(worker, FILES_IN_FLIGHT_MAX)
-    tally.seconds = time.monotonic() - started
-    return tally
+    importer, started = Importer(store, writer, advance), time.monotonic()
+    try:
+        with _with_progress_in_errors(lambda: f"{importer.progress()}. A write failed"):
+            await (
+                importer.write(rows) if isinstance(rows, Source) else importer.write_export(rows)
+            )
+    except asyncio.CancelledError:
+        click.echo(f"shardkv import: {importer.progress()}", err=True)
+        raise
+    written, seconds = importer.rows - writer.skipped_rows, time.monotonic() - started
+    return ImportProgress(written, importer.size, seconds=seconds, omitted=writer.omitted)
 
 
 def _with_written_count(tally: ImportProgress) -> AbstractContextManager[None]:
@@ -451,21 +395,15 @@ class _ByteSemaphore:
 
     @asynccontextmanager
     async def reserve(self, size: int) -> AsyncIterator[None]:
-        await self.acquire(size)
-        try:
-            yield
-        finally:
-            await self.release(size)
-
-    async def acquire(self, size: int) -> None:
         async with self._changed:
             await self._changed.wait_for(lambda: self._free >= size)
             self._free -= size
-
-    async def release(self, size: int) -> None:
-        async with self._changed:
-            self._free += size
-            self._changed.notify_all()
+        try:
+            yield
+        finally:
+            async with self._changed:
+                self._free += size
+                self._changed.notify_all()
 
 
 assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest value must fit in the in-flight limit"

@@ -8,19 +8,20 @@ This module contains the public methods, which only validate their arguments and
   runs TTL operations on such an engine.
 - `ClientInternals` (`internals.py`) owns these engines, and has the operations that only shardkv's
   own components use. `HintedClient` (`hinted_client.py`) runs requests with `consistency="one"`.
+- `bulk.py` runs `get_many`, `put_many` and the writes of imports.
 - Listings, views, watches, caches, leases, locks and files each have their own module.
 
 `shardkv/consistency.py` describes the consistency levels of reads.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from itertools import starmap
+from itertools import islice, repeat, starmap
 from os import PathLike
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
@@ -44,7 +45,7 @@ from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
-from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX, Tracer
+from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.internals import ClientInternals
 from shardkv.client.listing import ListPage, ReadArguments
 from shardkv.client.moved_members import WithMovedMembers, without_moved
@@ -95,6 +96,7 @@ from shardkv.types import Append, BatchOperation, Delete, Keep, Put, Row, RowWit
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
+    from shardkv.client.bulk import PutRow
     from shardkv.client.key_range import KeyRange
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
@@ -488,13 +490,25 @@ class Store(metaclass=WithMovedMembers):
         Returns:
             A dictionary that maps each key to its value, or to None if the key does not exist.
         """
+        wanted = collection_items(keys)
+        is_plain = consistency == _LINEARIZABLE and max_age is None and session is None
+        if is_plain and not self._hints.tracks_reads and self._operations.shared.tracer is None:
+            from shardkv.client.bulk import get_values  # Imported on first use.
+
+            values: dict[Key, bytes | None] = {}
+            for begin in range(0, len(wanted), CONCURRENT_KEYS_MAX):
+                wave = wanted[begin : begin + CONCURRENT_KEYS_MAX]
+                values.update(
+                    zip(wave, await get_values(self._operations, wave, timeout), strict=True)
+                )
+            return values
 
         async def one(key: Key) -> bytes | None:
             return await self.get(
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
 
-        found, failure = await for_each_key(one, collection_items(keys))
+        found, failure = await for_each_key(one, wanted)
         if failure is not None:
             raise failure
         return found
@@ -524,15 +538,14 @@ class Store(metaclass=WithMovedMembers):
 
         items = to_dict(values, "values", "{key: value}")
         to_ttl_ms(ttl)  # Report an invalid TTL once, even if there are no keys.
-
-        async def one(key: Key) -> Version:
-            return await self.put(key, items[key], ttl=ttl, session=session, timeout=timeout)
-
-        done, failure = await for_each_key(one, [*items], _write_concurrency(items.values()))
-        if failure is not None:
-            failure.add_note(f"put_many: {len(done)} of {len(items)} keys were written")
-            raise failure
-        return done
+        rows = zip(items, items.values(), repeat(ttl))
+        outcomes = await self._put_each(rows, session, timeout)
+        errors = [outcome for outcome in outcomes if isinstance(outcome, ShardKVError)]
+        if errors:
+            written = len(items) - len(errors)
+            errors[0].add_note(f"put_many: {written} of {len(items)} keys were written")
+            raise errors[0]
+        return dict(zip(items, cast("list[Version]", outcomes), strict=True))
 
     async def batch(
         self,
@@ -1506,6 +1519,24 @@ class Store(metaclass=WithMovedMembers):
 
     # Implementation
 
+    async def _put_each(
+        self,
+        rows: Iterable["PutRow"],
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> Sequence[Version | ShardKVError]:
+        """Write independent keys in bulk, and return the version or the error of each."""
+        from shardkv.client.bulk import Wave  # Imported on first use.
+
+        session, rest = check_session(session, self._cluster), iter(rows)
+        outcomes: list[Version | ShardKVError] = []
+        while (
+            wave := Wave(self._internals, self.put, islice(rest, CONCURRENT_KEYS_MAX), session)
+        ).outcomes:
+            await wave.run(timeout)
+            outcomes += wave.outcomes
+        return outcomes
+
     def _write_to_all(
         self, key: bytes | str, write: Callable[..., Awaitable[T]], timeout: float | None
     ) -> Awaitable[T]:
@@ -1549,15 +1580,6 @@ async def for_each_key(
 
 Clerk = Store
 """The name that shardkv's own code uses, to distinguish this class from the blocking `Store`."""
-
-
-def _write_concurrency(values: Iterable[object]) -> int:
-    """Return how many of these values to write concurrently, within the limit of bytes in flight.
-
-    A character takes up to four bytes, and half of the limit is left for keys and other callers.
-    """
-    largest = max((len(value) for value in values if isinstance(value, Sized)), default=0)
-    return max(1, min(CONCURRENT_KEYS_MAX, OPERATIONS_BYTES_MAX // (8 * largest + 1)))
 
 
 def reject_file_head(key: bytes | str, row: Row) -> Row:

@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from labrpc.transport import Address
 from shardkv.client.engine.arguments import (
@@ -158,7 +158,7 @@ class HintedClient:
 
     def record_writes(self, writes: Sequence[Write], versions: Sequence[int]) -> Sequence[Version]:
         """Record acknowledged writes for `OwnWrites`, and return their versions."""
-        results = [Version(each) for each in versions]
+        results = cast("list[Version]", [*versions])
         pairs = zip(writes, results, strict=True)
         self.acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
         return results

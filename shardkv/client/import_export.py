@@ -19,13 +19,13 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes.files import Files
-from shardkv.client.row_import import RowImporter
-from shardkv.client.stores import ExportSource, KeyStore
+from shardkv.client.row_import import ImportStore, RowImporter
+from shardkv.client.stores import ExportSource
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
 from shardkv.file_errors import IsAFile
 from shardkv.interchange import native
-from shardkv.interchange.omissions import Omission, warnings_for
+from shardkv.interchange.omissions import Omission, is_plain, warnings_for
 from shardkv.interchange.redis_segments import parse_head
 from shardkv.interchange.rows import (
     ExportResult,
@@ -66,7 +66,7 @@ _KEYWORDS: Final = {
 _OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl?|utf-16-le|windows-1250))?")
 
 
-class BulkStore(KeyStore, Protocol):
+class BulkStore(ImportStore, Protocol):
     """The members of `Clerk` that an import needs."""
 
     @property
@@ -108,20 +108,15 @@ class Importer:
         rest = iter(records)
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
-            latest = {record.key: record for record in batch}
-            written = await gather_all(
-                self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values()
-            )
+            omitted = await self._writer.put_all({record.key: record for record in batch}.values())
             self._batch = ()
             self.rows += len(batch)
-            self.size += sum(len(record.value) for record in batch)
-            for record, is_written in zip(latest.values(), written, strict=True):
-                self.size -= 0 if is_written else len(record.value)
+            self.size += sum([len(record.value) for record in batch])
+            self.size -= sum([len(record.value) for record in omitted])
             self._advance(len(batch))
 
-    async def write_export(self, file: BinaryIO) -> None:
+    async def write_export(self, rows: native.ExportRows) -> None:
         """Write the rows and files of a validated export in the checksummed format."""
-        rows = native.read_export(file)
         parts: list[native.FilePart] = []
 
         def until_next_file() -> Iterator[Record]:
@@ -129,7 +124,7 @@ class Importer:
                 if isinstance(row, native.FilePart):
                     parts.append(row)
                     return
-                yield Record(0, row.key, row.value, native.ttl_of(row))
+                yield Record(0, *row)
 
         await self.write(until_next_file())
         while parts:
@@ -138,6 +133,7 @@ class Importer:
             if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
                 self.size += part.size
             self.rows += 1
+            self._advance(1)
             await self.write(until_next_file())
 
     def progress(self) -> str:
@@ -205,6 +201,9 @@ async def with_ttls(
     page: list[ListEntry] = []
     size = 0
     async for row in rows:
+        if not page and isinstance(row, KnownTtlRow):
+            yield tuple.__new__(RowToExport, (row, row.ttl))  # Half the cost of the constructor.
+            continue
         page.append(row)
         size += len(row.value or b"")
         if len(page) == BATCH_ROWS or size >= BATCH_BYTES:
@@ -277,15 +276,17 @@ async def export_rows(
             store, store._internals.list_for_export(prefix, **read_options)
         ):
             assert row.value is not None, "exported rows must include values"
-            if is_head(row.value):
-                skipped_files += 1
-            elif not await selection.admits(row, ttl):
-                continue
-            elif parse_head(row.value) is not None:
-                selection.omit(Omission.COLLECTIONS)
-            else:
-                buffer += writer.row(row.key, row.value, ttl)
-                count += 1
+            if ttl is not None or not is_plain(row.key, row.value):
+                if is_head(row.value):
+                    skipped_files += 1
+                    continue
+                if not await selection.admits(row, ttl):
+                    continue
+                if parse_head(row.value) is not None:
+                    selection.omit(Omission.COLLECTIONS)
+                    continue
+            buffer += writer.row(row.key, row.value, ttl)
+            count += 1
             if len(buffer) >= MIB:
                 await asyncio.to_thread(out.write, buffer)
                 size, buffer = size + len(buffer), bytearray()
@@ -361,7 +362,7 @@ async def import_file(
             if isinstance(source, Source):
                 await importer.write(source)
             else:
-                await importer.write_export(file)
+                await importer.write_export(native.read_export(file))
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise

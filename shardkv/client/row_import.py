@@ -21,16 +21,19 @@ first, so an interrupted import never leaves a key without them.
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from typing import Protocol
 
+from shardkv.client.bulk import PutRow
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import collection_home
 from shardkv.client.recipes.files import Files
 from shardkv.client.stores import KeyStore
-from shardkv.errors import CheckFailed, Unavailable, VersionMismatch
+from shardkv.errors import CheckFailed, ShardKVError, Unavailable, VersionMismatch
 from shardkv.file_errors import FileExists
 from shardkv.interchange.native import FilePart, add_prefix
-from shardkv.interchange.omissions import Omission, omission_of
+from shardkv.interchange.omissions import Omission, is_plain, omission_of
 from shardkv.interchange.redis_segments import (
     CollectionSurvey,
     Head,
@@ -38,16 +41,21 @@ from shardkv.interchange.redis_segments import (
     parse_head,
     parse_segment,
 )
-from shardkv.interchange.rows import IncompleteCollection
+from shardkv.interchange.rows import IncompleteCollection, Record
 from shardkv.protocol.hinted_handoff import original_of
+from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.transactions import Version as VersionCheck
 from shardkv.types import Put, Version
 from shardkv.util.text import quoted
 
 
+class ImportStore(KeyStore, Protocol):
+    async def _put_each(self, rows: Iterable[PutRow]) -> Sequence[Version | ShardKVError]: ...
+
+
 class RowImporter:
-    """Writes the rows of one file. Call `prepare` first. Calls of `put` may overlap.
+    """Writes the rows of one file. Call `prepare` first.
 
     Args:
         prefix: The prefix to add to every key.
@@ -63,7 +71,7 @@ class RowImporter:
 
     def __init__(
         self,
-        store: KeyStore,
+        store: ImportStore,
         prefix: bytes,
         survey: CollectionSurvey,
         keeps_segments: bool = False,
@@ -124,13 +132,32 @@ class RowImporter:
             borrowed.add(name)
         return bool(missing)
 
-    async def put(self, key: bytes, value: bytes, ttl: float | None) -> bool:
-        """Import a row, and return False if it was omitted.
+    async def put_all(self, records: Iterable[Record]) -> list[Record]:
+        """Import rows with distinct keys concurrently, and return those that were omitted.
 
         Raises:
             Unavailable: Segments were deleted during the import. Their collection is unchanged.
             ShardKVError: A write failed.
         """
+        prefix, plain, others = self._prefix, [], []
+        for record in records:
+            _, key, value, ttl = record
+            if self._if_absent or not is_plain(key, value) or (prefix and form_of(prefix + key)):
+                others.append(record)
+            else:
+                plain.append((prefix + key, value, ttl))
+
+        async def put_plain() -> bool:
+            for outcome in await self._store._put_each(plain):
+                if isinstance(outcome, ShardKVError):
+                    raise outcome
+            return True
+
+        _, *written = await gather_all([put_plain(), *[self._put(*row[1:]) for row in others]])
+        return [row for row, is_written in zip(others, written, strict=True) if not is_written]
+
+    async def _put(self, key: bytes, value: bytes, ttl: float | None) -> bool:
+        """Import any row, and return False if it was omitted."""
         segment = parse_segment(key, value)
         collections = self._collections.get(key if segment is None else segment[0])
         if collections is not None:

@@ -27,6 +27,8 @@ _NUMBER: Final = re.compile(rb"[-+](?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+
 _INERT: Final = re.compile(rb"[^()|!\[]*+")
 """Text that can neither call a function nor refer to another document or program."""
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+is_harmless: Final = re.compile(rb'(?![- "+=@])[ -:<-~]*+').fullmatch
+"""Matches most cells that need no escape: printable ASCII in which no formula can start."""
 
 
 def escape_row(key: bytes, value: bytes) -> dict[str, tuple[str, bool]]:

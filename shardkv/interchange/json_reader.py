@@ -30,6 +30,7 @@ _GUESSED_FIELDS_MAX: Final = 32
 _KEY_FIELDS: Final = frozenset({"key", "key_base64"})
 _VALUE_FIELDS: Final = frozenset({"value", "value_base64"})
 _EXPORTED_FIELDS: Final = _KEY_FIELDS | _VALUE_FIELDS | {"ttl", "version"}
+_COMMON_LAYOUTS: Final = (("key", "value"), ("key", "value", "ttl"))
 
 
 class FirstObject(NamedTuple):
@@ -69,7 +70,7 @@ class JsonReader:
     ) -> None:
         self._file, self._encoding, self._options, self._warn = file, encoding, options, warn
         self._is_lines = lines
-        self._has_warned = False
+        self._has_warned, self._has_default_fields = False, not options.selects_fields
 
     def __iter__(self) -> Iterator[Record]:
         with open_text(self._file, self._encoding) as text:
@@ -103,6 +104,9 @@ class JsonReader:
 
     def _read_record(self, scanner: Scanner) -> Record:
         options, line = self._options, scanner.line
+        if self._has_default_fields and (texts := scanner.flat_object(*_COMMON_LAYOUTS)):
+            key, value = encode_utf8(texts[0], line), encode_utf8(texts[1], line)
+            return Record(line, key, value, parse_ttl(texts[2], line) if len(texts) > 2 else None)
         fields = _read_fields(scanner)
         key = _field_bytes(fields, options.key_field, "key", line)
         if options.value_field == WHOLE_RECORD:

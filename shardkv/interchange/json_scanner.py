@@ -6,7 +6,7 @@ library's decoder validates each value inside them.
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, NoReturn, TextIO
 
 from shardkv.interchange.encoding import CHUNK
@@ -50,6 +50,9 @@ _DECODER: Final = json.JSONDecoder(
     parse_float=_discard,
     object_pairs_hook=_discard,
     parse_constant=_reject_constant,
+)
+_PAIRS_DECODER: Final = json.JSONDecoder(
+    parse_int=str, parse_float=str, object_pairs_hook=tuple, parse_constant=_reject_constant
 )
 
 
@@ -99,6 +102,22 @@ class Scanner:
                 source = self._buffer[self._at : end]
                 self._advance(end)
                 return Value(source, decoded if isinstance(decoded, str) else None)
+
+    def flat_object(self, *layouts: tuple[str, ...]) -> Sequence[str] | None:
+        """Consume an object of strings and numbers whose names are one of the `layouts`, in order.
+
+        This is several times as fast as `members`. It returns the text of each value, or else
+        consumes nothing and returns None, so that `members` reads the object or reports its error.
+        """
+        try:
+            pairs, end = _PAIRS_DECODER.raw_decode(self._buffer, self._at)
+            names, texts = zip(*pairs, strict=True) if type(pairs) is tuple else ((), ())
+        except (ValueError, RecursionError):
+            return None
+        if names not in layouts or set(map(type, texts)) != {str}:
+            return None
+        self._advance(end)
+        return texts
 
     def elements(self, brackets: str = "[]") -> Iterator[int]:
         """Enter an array, and yield the line of each element. The caller must consume it."""

@@ -25,11 +25,12 @@ import base64
 import io
 import json
 from collections.abc import Generator, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from hashlib import blake2b
 from json import JSONDecodeError
-from typing import Any, BinaryIO, Final, NamedTuple
+from json.encoder import encode_basestring_ascii as quote
+from typing import Any, BinaryIO, Final, NamedTuple, TypeAlias
 
 from shardkv.errors import InvalidArgument
 from shardkv.interchange.rows import RECORD_CHARACTERS_MAX, ImportOptions
@@ -45,6 +46,7 @@ _ORDER: Final = (
     "key", "key_base64", "value", "value_base64", "version", "ttl_ms",
     "file", "file_base64", "size", "at", "data_base64", "end", "rows", "digest",
 )  # fmt: skip
+_PLAIN_ROW: Final = ("key", "value", "version")
 
 
 class ExportRow(NamedTuple):
@@ -69,8 +71,7 @@ class FilePart(NamedTuple):
     at: int
 
 
-def ttl_of(row: tuple[bytes, bytes] | ExpiringRow) -> float | None:
-    return row.ttl if isinstance(row, ExpiringRow) else None
+ExportRows: TypeAlias = Iterator[ExportRow | ExpiringRow | FilePart]
 
 
 def add_prefix(prefix: bytes, key: bytes) -> bytes:
@@ -112,6 +113,10 @@ def exported_prefix(file: BinaryIO) -> bytes:
 
 def canonical_line(fields: dict[str, Any]) -> bytes:
     """Serialize a line in the canonical form that the digest covers."""
+    if tuple(fields) == _PLAIN_ROW:
+        key, value, version = fields.values()
+        if type(key) is type(value) is str and type(version) is int:
+            return f'{{"key":{quote(key)},"value":{quote(value)},"version":{version}}}\n'.encode()
     ordered = {name: fields[name] for name in _ORDER if name in fields} | fields
     return json.dumps(ordered, ensure_ascii=True, separators=(",", ":")).encode() + b"\n"
 
@@ -120,7 +125,7 @@ class BadExport(Exception):
     """The file is not a valid, complete export. The message gives the reason and location."""
 
 
-def read_export(file: BinaryIO) -> Iterator[ExportRow | ExpiringRow | FilePart]:
+def read_export(file: BinaryIO) -> ExportRows:
     """Yield the rows and file parts of an export, from the beginning.
 
     Each line is validated as it is read, but the digest is checked only at the end. Read the whole
@@ -237,9 +242,11 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
 
 def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
     text, encoded = fields.get(name), fields.get(f"{name}_base64")
-    with suppress(ValueError):  # An unpaired surrogate, or invalid base64.
+    try:
         if isinstance(text, str) and encoded is None:
             return text.encode()
         if isinstance(encoded, str) and text is None:
             return base64.b64decode(encoded, validate=True)
+    except ValueError:
+        pass  # An unpaired surrogate, or invalid base64.
     raise BadExport(f"line {number} has a missing or invalid {name}")

@@ -5,7 +5,9 @@ from enum import Enum
 from typing import Final
 
 from shardkv.protocol import internal_keys
+from shardkv.protocol.files import HEAD
 from shardkv.protocol.internal_keys import KeyFormat, RowKind, form_of
+from shardkv.protocol.redis_segments import MARK
 
 
 class Omission(Enum):
@@ -39,6 +41,12 @@ OMISSIONS: Final[dict[KeyFormat, Omission]] = {
     internal_keys.HOME: Omission.SEGMENTS,
 }
 """How the internal rows of each form are reported."""
+_MARKS: Final = (HEAD, MARK)
+
+
+def is_plain(key: bytes, value: bytes) -> bool:
+    """Return True only for a row that needs no special handling. Nearly all rows are plain."""
+    return form_of(key) is None and not value.startswith(_MARKS)
 
 
 def omission_of(key: bytes, value: bytes, ttl: float | None) -> Omission | None:

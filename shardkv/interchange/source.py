@@ -16,7 +16,7 @@ from shardkv.interchange.duplicates import count_duplicates
 from shardkv.interchange.encoding import detect_encoding, open_text
 from shardkv.interchange.json_reader import JsonReader, inspect_first_object
 from shardkv.interchange.json_scanner import Scanner
-from shardkv.interchange.omissions import omission_of
+from shardkv.interchange.omissions import is_plain, omission_of
 from shardkv.interchange.redis_segments import CollectionSurvey, parse_segment
 from shardkv.interchange.rows import ImportOptions, MalformedFile, Record, UnknownFormat, Warn
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, check_format
@@ -80,11 +80,11 @@ class Source:
                 self.empty_keys += 1
                 first_empty = first_empty or line
                 continue
-            _check_row(prefix, key, value, line)
-            self.survey.add(key, value, line)
             self.rows += 1
             has_ttl = has_ttl or ttl is not None
-            if parse_segment(key, value) is None and omission_of(key, value, ttl) is None:
+            if _survey_row(self.survey, prefix, key, value, line) or (
+                parse_segment(key, value) is None and omission_of(key, value, ttl) is None
+            ):
                 yield key
         if count := self.empty_keys:
             warn(f"skipped {count} rows with an empty key, the first on line {first_empty}")
@@ -112,21 +112,26 @@ def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
     try:
         for row in native.read_export(file):
             if isinstance(row, native.FilePart):
-                _check_row(prefix, row.key, b"", None)
+                _survey_row(survey, prefix, row.key, b"", None)
                 rows += not row.at
             else:
-                _check_row(prefix, row.key, row.value, None)
-                survey.add(row.key, row.value)
+                _survey_row(survey, prefix, row.key, row.value, None)
                 rows += 1
         keeps_segments = not prefix and native.exported_prefix(file).startswith(b"{")
     except native.BadExport as error:
         raise MalformedFile(str(error)) from None
     values = (row for row in native.read_export(file) if not isinstance(row, native.FilePart))
-    records = (Record(0, row.key, row.value, native.ttl_of(row)) for row in values)
+    records = (Record(0, *row) for row in values)
     return CheckedExport(rows, survey, keeps_segments, records)
 
 
-def _check_row(prefix: bytes, key: bytes, value: bytes, line: int | None) -> None:
+def _survey_row(
+    survey: CollectionSurvey, prefix: bytes, key: bytes, value: bytes, line: int | None
+) -> bool:
+    """Validate a row and record its part in a collection. Return whether it is a plain row."""
+    fits = len(prefix) + len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX
+    if fits and is_plain(key, value):
+        return True
     length = len(native.add_prefix(prefix, key))
     if length > KEY_BYTES_MAX and parse_segment(key, value) is None:  # Segments are renamed.
         reason = f"the key is {length} bytes long{' with the prefix' if prefix else ''}"
@@ -144,6 +149,8 @@ def _check_row(prefix: bytes, key: bytes, value: bytes, line: int | None) -> Non
             "a shorter prefix, or one without braces",
             line,
         )
+    survey.add(key, value, line)
+    return False
 
 
 def _open_reader(

@@ -425,10 +425,12 @@ def _decode_result(row: Any) -> Result:
         raise BadFrame("a result must be an array that starts with its code")
     number = row[0]
     # Check for a successful write first, because it is the hot path.
-    if number == 0 and len(row) == 2:
-        fact = row[1]
-        if type(fact) is int and 0 <= fact <= INTEGER_MAX:
-            return _new(Answer, (_OK, (fact,)))
+    if number == 0 and len(row) <= 1 + FACTS_MAX:
+        facts = tuple(row[1:])
+        for fact in facts:
+            if type(fact) is not int or not 0 <= fact <= INTEGER_MAX:
+                integer("fact", fact)  # raises
+        return _new(Answer, (_OK, facts))
     if number == _ROW and len(row) == 3:
         value = row[2]
         if value is not None and (type(value) is not bytes or len(value) > VALUE_BYTES_MAX):

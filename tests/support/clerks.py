@@ -40,6 +40,11 @@ def with_clerk(
     return run(main())
 
 
+async def on_the_loop(function: Callable[..., T], *arguments: Any) -> T:
+    """Replace `asyncio.to_thread` in a simulation, which has no threads."""
+    return function(*arguments)
+
+
 async def plain_txn(
     internals: ClientInternals,
     checks: Sequence[TxnCheck],

@@ -210,10 +210,7 @@ class ChunkPending(TransactionPending):
 
     A chunk never waits for a lock, a shard or a feature level, and never takes part in two-phase
     commit. It fails with a definite error instead, and its caller sends the puts separately.
-
-    Args:
-        parts: The validated puts of each shard, in descending order of shard.
-        length: The total size of their keys and values.
+    `parts` must be valid and in descending order of shard, and `length` is their size in bytes.
     """
 
     __slots__ = ()

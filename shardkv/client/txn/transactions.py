@@ -27,6 +27,7 @@ from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import (
     AnchoredPending,
+    ChunkPending,
     ControlPending,
     TransactionPending,
     translate_rejection,
@@ -202,14 +203,18 @@ class Transactions(Operations):
                     self._loop.call_soon(self._fail, pending, error)
                     return
             if self._is_cross_group(pending):
-                if pending.maybe_applied:
-                    self._get_runner().spawn(self._resolve_outcome(pending))
-                else:
-                    # Defer the failure. This may be called while draining the writes that wait for
-                    # a session, and failing now would reenter that loop.
-                    self._loop.call_soon(self._fail, pending, _Replan())
+                self._replan(pending)
                 return
         super()._route(pending)
+
+    def _replan(self, pending: TransactionPending) -> None:
+        """Fail a command with `_Replan`, once it is certain that no attempt can be applied."""
+        if pending.maybe_applied:
+            self._get_runner().spawn(self._resolve_outcome(pending))
+        else:
+            # Defer the failure. This may be called while draining the writes that wait for a
+            # session, and failing now would reenter that loop.
+            self._loop.call_soon(self._fail, pending, _Replan())
 
     def _is_known_cross_group(self, pending: TransactionPending) -> bool:
         """Return whether the keys are known to span groups, so that a single command is useless."""
@@ -257,6 +262,8 @@ class Transactions(Operations):
             super()._on_rejected(gid, pending, result)
             return
         match result.code:
+            case _ if type(pending) is ChunkPending and pending.is_split_by(result):
+                self._replan(pending)
             case Code.SHARD_NOT_LOCAL:
                 pending.blocked_reason = (
                     f"group {gid} does not currently serve shard {result.shard}"

@@ -106,7 +106,7 @@ async def import_as_command(kv, path: Path) -> Counter[Omission]:
         writer = await prepare_import(
             kv, check_export(file, b""), b"", ImportOptions(if_absent=True)
         )
-        return (await put_rows(kv, read_export(file), files=kv.files, writer=writer)).omitted
+        return (await put_rows(kv, read_export(file), writer)).omitted
 
 
 async def import_from_python(kv, path: Path) -> Counter[Omission]:

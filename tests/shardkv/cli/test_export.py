@@ -10,13 +10,16 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv import aio
 from shardkv.cli.export_command import NAME, PARTIAL, ExportWriter, _NewFile
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
-from shardkv.cli.import_command import _resolve_export_path, put_rows
+from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
 from shardkv.cli.main import run
+from shardkv.client.row_import import RowImporter
 from shardkv.errors import DiskFull
 from shardkv.interchange.native import BadExport, ExportRow, read_export
+from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
@@ -61,15 +64,15 @@ def test_empty_export_is_a_valid_file(tmp_path: Path) -> None:
 def test_import_writes_every_exported_row(tmp_path: Path) -> None:
     rows = [(key, b"value of " + key[:10]) for key in ODD[:-1]]
     file = write(tmp_path / "out", rows)
-    stored: dict[bytes, bytes] = {}
 
-    class Store:
-        async def put(self, key: bytes, value: bytes, ttl: None) -> Version:
-            stored[key] = value
-            return Version(1)
+    async def main() -> tuple[ImportProgress, dict[bytes, bytes | None]]:
+        async with aio.open(":memory:", shards=4) as kv:
+            with file.open("rb") as stream:
+                importer = RowImporter(kv, b"copy/", CollectionSurvey())
+                tally = await put_rows(kv, read_export(stream), importer)
+            return tally, {row.key: row.value async for row in kv.list(values=True)}
 
-    with file.open("rb") as stream:
-        tally = asyncio.run(put_rows(Store(), read_export(stream), b"copy/"))
+    tally, stored = asyncio.run(main())
 
     assert stored == {b"copy/" + key: value for key, value in rows}
     assert (tally.files, tally.skipped) == (len(rows), [])
@@ -119,20 +122,17 @@ def test_partial_file_of_a_killed_export_is_ignored(tmp_path: Path) -> None:
 
 def test_interrupted_import_reports_its_progress() -> None:
     class Full:
-        left = 300
+        left = 600
 
-        async def put(self, key: bytes, value: bytes, ttl: None) -> Version:
-            await asyncio.sleep(0)
-            if not self.left:
-                raise DiskFull(ShardId(1), GroupId(1))
-            self.left -= 1
-            return Version(1)
+        async def _put_each(self, rows: list[object]) -> list[Version | DiskFull]:
+            written, self.left = min(self.left, len(rows)), max(0, self.left - len(rows))
+            full = DiskFull(ShardId(1), GroupId(1))
+            return [Version(1)] * written + [full] * (len(rows) - written)
 
-    rows = iter([(b"%d" % number, b"") for number in range(1000)])
-    with pytest.raises(
-        Failure, match="incomplete: 300 keys were written, and possibly a few"
-    ) as failed:
-        asyncio.run(put_rows(Full(), rows))
+    store, rows = Full(), iter([(b"%d" % number, b"") for number in range(2000)])
+    progress = "incomplete: the first 512 rows were written, the next 512 may have been, and no"
+    with pytest.raises(Failure, match=progress) as failed:
+        asyncio.run(put_rows(store, rows, RowImporter(store, b"", CollectionSurvey())))
     assert failed.value.status == Exit.UNKNOWN
 
 

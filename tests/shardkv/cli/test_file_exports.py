@@ -8,7 +8,9 @@ import pytest
 
 from shardkv.cli.export_command import NAME, ExportWriter, _add_file
 from shardkv.cli.import_command import put_files, put_rows
+from shardkv.client.row_import import RowImporter
 from shardkv.interchange.native import BadExport, FilePart, read_export
+from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version
@@ -43,7 +45,8 @@ async def _there_and_back(tmp_path: Path) -> None:
 
         with (tmp_path / "out" / NAME).open("rb") as file:
             assert len([*read_export(file)]) > 5
-            tally = await put_rows(kv, read_export(file), b"copy/", files=kv.files)
+            importer = RowImporter(kv, b"copy/", CollectionSurvey())
+            tally = await put_rows(kv, read_export(file), importer)
         assert (tally.files, tally.skipped) == (5, [])
         for name, data in {b"in/long": LONG, b"in/longer": LONG * 3, b"none": b""}.items():
             async with kv.files.open(b"copy/" + name) as f:

@@ -32,7 +32,7 @@ async def export(kv: aio.Store, path: Path, *, keep_ttl: bool) -> tuple[ExportRe
         result, _ = await write_rows(kv, listing, writer, keep_ttl=keep_ttl)
     with (path / NAME).open("rb") as file:
         rows = [row for row in native.read_export(file) if not isinstance(row, native.FilePart)]
-    return result, {row.key: native.ttl_of(row) for row in rows}
+    return result, {row.key: getattr(row, "ttl", None) for row in rows}
 
 
 @pytest.mark.parametrize("keep_ttl", [True, False])

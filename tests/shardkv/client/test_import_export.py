@@ -1,7 +1,7 @@
 """Tests for `import_file` and `export_file` in the blocking and asyncio clients."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -10,6 +10,7 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter
+from shardkv.client.bulk import PutRow
 from shardkv.client.import_export import BATCH_ROWS, with_ttls
 from shardkv.client.internals import ClientInternals
 from shardkv.interchange.native import FilePart
@@ -130,23 +131,23 @@ def test_a_failed_write_says_which_lines_were_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "in.csv").write_text("key,value\n" + "".join(f"{n},v\n" for n in range(2000)))
-    put = aio.Store.put
+    put_each = aio.Store._put_each
 
-    async def failing(kv: aio.Store, key: bytes, value: bytes, ttl: None) -> Version:
-        if key == b"600":
-            raise shardkv.Closed
-        return await put(kv, key, value)
+    async def failing(kv: aio.Store, rows: list[PutRow]) -> Sequence[object]:
+        return await put_each(
+            kv, [(key, None if key == b"600" else v, ttl) for key, v, ttl in rows]
+        )
 
     async def main() -> None:
         async with aio.open(":memory:", shards=4) as kv:
-            with pytest.raises(shardkv.Closed) as caught:
+            with pytest.raises(shardkv.InvalidArgument) as caught:
                 await kv.import_file(tmp_path / "in.csv")
             stored = {int(row.key) async for row in kv.list()}
         assert set(range(BATCH_ROWS)) <= stored <= set(range(2 * BATCH_ROWS))
         assert "first 512 rows were written" in caught.value.__notes__[0]
         assert "lines 514 to 1025" in caught.value.__notes__[0]
 
-    monkeypatch.setattr(aio.Store, "put", failing)
+    monkeypatch.setattr(aio.Store, "_put_each", failing)
     asyncio.run(main())
 
 

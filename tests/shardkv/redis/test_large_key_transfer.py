@@ -28,6 +28,7 @@ from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from tests.simulation.test_backup import keys_in
 from tests.support import redis_cluster
+from tests.support.clerks import on_the_loop
 from tests.support.memory_backups import MemorySink
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed
@@ -134,7 +135,9 @@ async def imported(
         survey.add(*row)
     writer = RowImporter(world.kv, prefix, survey, keeps_segments)
     await writer.prepare(reads_store=True, skip_incomplete=False)
-    await put_rows(world.kv, iter(rows), prefix, writer=writer)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", on_the_loop)
+        await put_rows(world.kv, iter(rows), writer)
 
 
 @pytest.mark.release

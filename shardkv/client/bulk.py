@@ -1,0 +1,189 @@
+"""Reads and writes many independent keys, without a task and a log command for each.
+
+The puts for one group travel in *chunks*, which are single-group transactions without checks. A
+chunk only saves work, so it must not change the outcome of any key:
+
+- **Each key fails alone.** A put that is invalid or large is sent by itself. If a chunk is refused,
+  for example because one key is locked or forbidden, it is split by shard and then by key.
+- **Each put is applied at most once.** A chunk is retried under its sequence number, like any
+  write. It is split only after a definite error, which the engine raises only when no attempt can
+  be applied any more. `OutcomeUnknown` is final for all keys of the chunk.
+- **No key waits for an upgrade.** Chunks are used only if every node supports all of their TTLs.
+"""
+
+import asyncio
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import accumulate, groupby, repeat
+from typing import Any, Final, TypeAlias
+
+from shardctrler.feature_level import cluster_level
+from shardctrler.types import ShardId
+from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
+from shardkv.client.engine.operation import Pending, consume_exception
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
+from shardkv.client.internals import ClientInternals
+from shardkv.client.txn.transaction import ChunkPending
+from shardkv.errors import DiskFull, OutcomeUnknown, SessionError, ShardKVError, Unavailable
+from shardkv.file_errors import IsAFile
+from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
+from shardkv.protocol.files import HEAD
+from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
+from shardkv.types import KEEP, Version
+
+CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
+"""Limit on what one bulk call has in flight, which leaves room for the client's other callers."""
+CHUNK_BYTES_MAX: Final = 60 * KIB
+"""About one full log entry, so that a chunk delays other clients no longer than puts do."""
+_PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
+_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
+
+PutRow: TypeAlias = tuple[Any, Any, Any]
+"""The `key`, `value` and `ttl` arguments of a put."""
+
+
+async def get_values(engine: Operations, keys: Iterable[Any], timeout: Any) -> list[bytes | None]:
+    """Read keys concurrently. Return their values, or raise the error of the first that fails."""
+    loop, reads = asyncio.get_running_loop(), list[Pending]()
+    values: list[bytes | None] = []
+    for key in keys:
+        future = loop.create_future()
+        try:
+            engine.submit(read := Pending(future, encode_key(key)), timeout)
+        except ShardKVError as error:  # It must not overtake the errors of earlier keys.
+            future.set_exception(error)
+            read = Pending(future, None)
+        reads.append(read)
+    try:
+        for read in reads:
+            if (value := (await read.future).value) is not None and value.startswith(HEAD):
+                raise IsAFile(encode_key(read.key))
+            values.append(value)
+    finally:
+        for read in reads[len(values) :]:
+            engine.abandon(read)
+            consume_exception(read.future)
+    return values
+
+
+class Wave:
+    """Takes as many rows from an iterator as may be in flight together, and writes them.
+
+    A chunk is a list of positions in the wave, in descending order of shard as in a transaction.
+
+    Args:
+        put: `Store.put`, which sends the rows that do not travel in a chunk.
+
+    Attributes:
+        outcomes: After `run`, the version or the error of each row, as `put` would report it.
+    """
+
+    def __init__(
+        self,
+        client: ClientInternals,
+        put: Callable[..., Awaitable[Version]],
+        rows: Iterator[PutRow],
+        session: ReadSession | None,
+    ) -> None:
+        self._client, self._put, self._session = client, put, session
+        self._loop = asyncio.get_running_loop()
+        self._writes: dict[int, BatchWrite] = {}  # The rows that may join a chunk.
+        self._others: dict[int, PutRow] = {}
+        self._sizes: list[int] = []
+        self._shards: dict[int, ShardId] = {}
+        total = 0
+        for at, (key, value, ttl) in enumerate(rows):
+            try:
+                name = key if type(key) is bytes else to_bytes(key, "key")
+                data = value if type(value) is bytes else to_bytes(value, "value")
+                ttl_ms, size = None if ttl is None else to_ttl_ms(ttl), len(name) + len(data)
+            except ShardKVError:
+                name, size = b"", 0  # `put` reports the error.
+            if (
+                0 < len(name) <= KEY_BYTES_MAX
+                and size <= CHUNK_BYTES_MAX
+                and not data.startswith(HEAD)
+            ):
+                self._writes[at] = _new(BatchWrite, (_PUT, name, data, None, ttl_ms))
+            else:
+                self._others[at] = key, value, ttl
+            self._sizes.append(size)
+            if (total := total + size) >= CONCURRENT_BYTES_MAX:
+                break
+        self.outcomes: list[Any] = [None] * len(self._sizes)
+
+    async def run(self, timeout: float | None) -> None:
+        alone = [self._send_one(at, row, timeout) for at, row in self._others.items()]
+        await asyncio.gather(self._send_all(timeout), *alone)
+
+    async def _send_all(self, timeout: float | None) -> None:
+        engine = self._client.engine
+        try:
+            deadline = self._loop.time() + positive_seconds(engine.resolve_timeout(timeout))
+            routing = await engine.routing(timeout)
+        except ShardKVError as error:
+            self._record(self._writes, repeat(error))
+            return
+        self._shards = {at: routing(write.key) for at, write in self._writes.items()}
+        await asyncio.gather(*[self._send(chunk, deadline) for chunk in self._pack()])
+
+    def _pack(self) -> Iterator[list[int]]:
+        engine = self._client.engine
+        view = engine.shared.view.view
+        if view is None or cluster_level(view.directory) < FINE_TTL_FORMAT:
+            yield from [[at] for at in self._writes]
+            return
+        by_shard = self._by_shard(sorted(self._writes, key=self._shards.__getitem__, reverse=True))
+        # A migrating shard is served by one group and assigned to another, so it stays apart.
+        by_group = defaultdict[object, list[int]](list)
+        for shard, gid in engine.locate([*by_shard]).items():
+            by_group[gid, view.config.owner(shard)] += by_shard[shard]
+        for positions in by_group.values():
+            offsets, end = [0, *accumulate(map(self._sizes.__getitem__, positions))], 0
+            while (begin := end) < len(positions):
+                fitting = bisect_right(offsets, offsets[begin] + CHUNK_BYTES_MAX) - 1
+                end = min(fitting, begin + TRANSACTION_OPERATIONS_MAX)
+                yield positions[begin:end]
+
+    def _by_shard(self, chunk: list[int]) -> dict[ShardId, list[int]]:
+        return {shard: [*part] for shard, part in groupby(chunk, self._shards.__getitem__)}
+
+    async def _send(self, chunk: list[int], deadline: float) -> None:
+        left, write_at = deadline - self._loop.time(), self._writes.__getitem__
+        if len(chunk) == 1:
+            _, key, value, _, ms = write_at(chunk[0])
+            ttl = KEEP if ms == KEEP_TTL_MS else ms and ms / 1000
+            await self._send_one(chunk[0], (key, value, ttl), left)
+            return
+        parts = self._by_shard(chunk)
+        pending = ChunkPending(
+            self._loop.create_future(),
+            [Participant(shard, (), tuple(map(write_at, part))) for shard, part in parts.items()],
+            sum(map(self._sizes.__getitem__, chunk)),
+        )
+        pending.read_session = self._session
+        try:
+            done = await self._client.engine_for(pending.writes).run(pending, left)
+        except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
+            self._record(chunk, repeat(error))
+        except ShardKVError:
+            pieces = parts.values() if len(parts) > 1 else [[at] for at in chunk]
+            await asyncio.gather(*[self._send(piece, deadline) for piece in pieces])
+        else:
+            self._client.hints.record_writes(pending.writes, done.versions)
+            self._record(chunk, done.versions)
+
+    async def _send_one(self, at: int, row: PutRow, timeout: float | None) -> None:
+        put = self._put(row[0], row[1], ttl=row[2], session=self._session, timeout=timeout)
+        try:
+            self.outcomes[at] = await put
+        except ShardKVError as error:
+            self.outcomes[at] = error
+
+    def _record(self, positions: Iterable[int], outcomes: Iterable[object]) -> None:
+        for at, outcome in zip(positions, outcomes, strict=False):
+            self.outcomes[at] = outcome
