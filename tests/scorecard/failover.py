@@ -1,4 +1,4 @@
-"""Scorecard rows for the early election that follows the death of a leader's process."""
+"""Scorecard rows for the early election that follows the loss of a leader."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 RAFT = "tests/raft/test_failover.py::"
+POWER = "tests/simulation/test_power_loss.py::"
 TRANSPORT = "tests/labrpc/test_peer_down.py::"
 
 _ROWS = (
@@ -38,6 +39,16 @@ _ROWS = (
         "A34", "a peer is reported down while its own stream is open",
         TRANSPORT + "test_a_peer_whose_own_stream_is_open_is_not_reported",
         Edit("labrpc.grpc.transport", "server.has_feed_from(name)", "False"),
+    ),
+    (
+        "A35", "a silent leader is reported down although its machine responds",
+        POWER + "test_stalls_shorter_than_the_election_timeout_change_no_term",
+        Edit("raft.host.silent_leaders", "await is_unreachable(address) and ", ""),
+    ),
+    (
+        "A36", "two pre-votes that follow simultaneous timeouts both continue",
+        RAFT + "test_simultaneous_election_timeouts_do_not_split_the_votes",
+        Edit("raft.core.raft", "if state.leader != NO_REPLICA:  # another", "if False:  # another"),
     ),
 )  # fmt: skip
 
