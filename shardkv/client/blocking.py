@@ -123,6 +123,8 @@ def blocking_iterator(
         rows: AsyncIterator[T] = getattr(wrapper._wrapped, name)(*arguments, **kwargs)
         while chunk := wrapper._on_loop(_next_rows, rows):
             yield from chunk
+            if len(chunk) < ROWS_PER_FETCH:  # This saves a round trip just to see the end.
+                return
 
     with suppress(ValueError):
         signature = inspect.signature(call)
@@ -133,7 +135,7 @@ def blocking_iterator(
 
 
 async def _next_rows(rows: AsyncIterator[T]) -> Sequence[T]:
-    """Return up to `ROWS_PER_FETCH` rows, or an empty list at the end."""
+    """Return up to `ROWS_PER_FETCH` rows, and fewer only at the end."""
     chunk: list[Any] = []
     async for row in rows:
         chunk.append(row)
