@@ -7,9 +7,11 @@ in constant time, and a later write copies only the list of leaves and the leave
 import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from raft.disk.worker import resolve_future
+from raft.errors import Unavailable
 from raft.ports import LazyWrite, Write
 
 LEAF_ROWS_MAX: Final = 256
@@ -27,9 +29,19 @@ class MemoryDisk:
         self._generation = 0
         self._view = MemoryView([b""], [_Leaf([], {}, 0)])
         self._is_shared = False
+        self._write_steps = 0  # rises before and after each write, so it is odd during one
 
     def get(self, key: bytes) -> bytes | None:
         return self._view.get(key)
+
+    def get_from_any_thread(self, key: bytes) -> bytes | None:
+        """Like `get`, but raise `Unavailable` if a write, which may move other rows, overlapped."""
+        steps = self._write_steps
+        with suppress(IndexError):  # a leaf was being added or removed
+            value = self._view.get(key)
+            if steps % 2 == 0 and steps == self._write_steps:
+                return value
+        raise Unavailable("a write is in progress")
 
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
@@ -46,11 +58,13 @@ class MemoryDisk:
             self._view = MemoryView(self._view.bounds.copy(), self._view.leaves.copy())
             self._generation += 1
             self._is_shared = False
+        self._write_steps += 1
         for key, value in batch:
             if value is None:
                 self._delete(key)
             else:
                 self._put(key, value if isinstance(value, bytes) else value.encode())
+        self._write_steps += 1
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
         self.write(batch)

@@ -52,22 +52,26 @@ class LoopResult(Generic[T]):
         self._loop = loop
         self._work = work
         self._tasks = tasks
-        self._task: asyncio.Task[T] | None = None
+        self._task: asyncio.Future[T] | None = None
         self._is_done = False
         self._awaited = _acquired_lock()
         loop.call_soon_threadsafe(self._start)
 
     def _start(self) -> None:
-        """Create the coroutine and its task on the loop's thread.
+        """Start the work on the loop's thread, in a task unless it returns a future.
 
         A coroutine created by the caller would never be awaited if Ctrl-C arrived before it was
         submitted.
         """
         _store_tasks.set(self._tasks)
-        self._task = self._loop.create_task(_await_work(self._work))
+        try:
+            self._task = asyncio.ensure_future(self._work())
+        except Exception as error:  # Raised in the calling thread.
+            self._task = self._loop.create_future()
+            self._task.set_exception(error)
         self._task.add_done_callback(self._on_done)
 
-    def _on_done(self, task: "asyncio.Task[T]") -> None:
+    def _on_done(self, task: "asyncio.Future[T]") -> None:
         consume_exception(task)  # The caller may have left.
         self._is_done = True
         self._awaited.release()
@@ -181,6 +185,31 @@ class Inbox:
         abandon()
 
 
+class SocketlessLoop(asyncio.BaseEventLoop):
+    """An event loop that waits on a lock instead of a selector, for an embedded store.
+
+    A put takes a dozen iterations and two wake-ups. A selector would make a system call, and give
+    up the GIL, for each of them.
+    """
+
+    time = staticmethod(clock.monotonic)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._selector = self
+        self._no_wake_up = threading.Lock()  # Released while a wake-up is pending.
+
+    def select(self, timeout: float | None) -> None:
+        self._no_wake_up.acquire(timeout=-1 if timeout is None else timeout)
+
+    def _write_to_self(self) -> None:
+        with contextlib.suppress(RuntimeError):  # A wake-up is already pending.
+            self._no_wake_up.release()
+
+    def _process_events(self, events: None) -> None:
+        """Do nothing, because `select` reports no events."""
+
+
 class LoopThread(threading.Thread):
     """A thread that creates, runs and closes an event loop.
 
@@ -190,8 +219,9 @@ class LoopThread(threading.Thread):
 
     loop: asyncio.AbstractEventLoop
 
-    def __init__(self) -> None:
+    def __init__(self, new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         super().__init__(name="shardkv", daemon=True)
+        self._new_loop = new_loop or clock.new_event_loop
         # Guards the next two fields and the decisions based on them.
         self._startup_lock = threading.Lock()
         self._is_wanted = True
@@ -211,11 +241,8 @@ class LoopThread(threading.Thread):
 
     def run(self) -> None:
         try:
-            loop = (
-                green_threads.NativeThreadLoop()
-                if green_threads.is_monkey_patched()
-                else clock.new_event_loop()
-            )
+            is_green = green_threads.is_monkey_patched()
+            loop = green_threads.NativeThreadLoop() if is_green else self._new_loop()
         except Exception as error:  # For example, the process is out of file descriptors.
             self._failure = error
             self._created.release()
@@ -299,13 +326,18 @@ class RunningStore(Generic[Client]):
     """The asyncio client."""
 
     def __init__(
-        self, opening: Callable[[], AbstractAsyncContextManager[Client]], *, is_client: bool
+        self,
+        opening: Callable[[], AbstractAsyncContextManager[Client]],
+        *,
+        is_client: bool,
+        is_embedded: bool = False,
     ) -> None:
         """Open the store, and propagate any error.
 
         Args:
             opening: Returns the context manager of the asyncio client.
             is_client: Whether this is a cluster client, which uses the process's shared loop.
+            is_embedded: Whether this is an embedded store, whose loop needs no sockets.
         """
         self.process = os.getpid()
         # Reentrant because a signal handler may call or close the store.
@@ -320,7 +352,8 @@ class RunningStore(Generic[Client]):
                 "cannot open an embedded store in a process that gevent or eventlet has "
                 "monkey-patched; start a cluster with `shardkv up` and use shardkv.connect"
             )
-        self._thread = shared_loop_thread() if is_client else LoopThread()
+        new_loop = SocketlessLoop if is_embedded else None
+        self._thread = shared_loop_thread() if is_client else LoopThread(new_loop)
         try:
             if not is_client:
                 self._thread.start_loop()
@@ -435,7 +468,3 @@ class RunningStore(Generic[Client]):
 
 async def _call(opening: Callable[[], T]) -> T:
     return opening()
-
-
-async def _await_work(work: Callable[[], Awaitable[T]]) -> T:
-    return await work()

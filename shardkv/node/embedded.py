@@ -25,6 +25,7 @@ from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft import file_checks
 from raft.core.config import RaftConfig
+from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.records import REJOIN_ADVICE, NodeIdentity
@@ -32,7 +33,6 @@ from raft.errors import DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
-from raft.ports import Disk
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
@@ -45,6 +45,8 @@ from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Un
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import GroupServices
 from shardkv.node.compaction import Compactor, compact_embedded
+from shardkv.node.embedded_client import EmbeddedClerk
+from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
@@ -245,7 +247,7 @@ class _Storage(NamedTuple):
 
     identity: NodeIdentity
     log_store: LogStore
-    data_disk: Disk
+    data_disk: LevelDB | MemoryDisk
     nshards: int
     has_disk_space: Callable[[], bool] = always
     """Returns whether there is enough free space for writes."""
@@ -282,8 +284,11 @@ async def _start_node(
     closing.push_async_callback(group.sessions.record_ages)
     await group.server.key_expirer.expire_all_due(STARTUP_EXPIRY_SECONDS)
     await group.sessions.expire_all()
-    clerk = failures.clerk = Clerk(
-        transport, assembly.client, rng=rng, timeout=timeout, cluster=storage.identity.cluster
+    disk, cluster = storage.data_disk, storage.identity.cluster
+    reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
+    closing.callback(reads.close)
+    clerk = failures.clerk = EmbeddedClerk(
+        transport, assembly.client, rng=rng, timeout=timeout, cluster=cluster, reads=reads
     )
     closing.push_async_callback(clerk._internals.stop)
     closing.push_async_callback(failures.wait_closed)

@@ -46,6 +46,8 @@ _WINDOW_SECONDS: Final = 1.0
 _RESCALE_SECONDS: Final = 30 * DECAY_SECONDS
 _REDIRECTS: Final = (Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL)
 
+Sampled = Operation | KeyRead | bytes  # Bytes are the key of a read.
+
 
 class Traffic:
     """The sampled reads or the sampled writes of a node."""
@@ -78,7 +80,7 @@ class TrafficSampler:
         self._window_samples = 0
 
     def sample(
-        self, operations: Sequence[Operation | KeyRead], results: Sequence[object], routing: Routing
+        self, operations: Sequence[Sampled], results: Sequence[object], routing: Routing
     ) -> None:
         """Record the samples that fall into a frame, which has no results if it was rejected."""
         now = self._clock()
@@ -112,7 +114,7 @@ class TrafficSampler:
             if (rate := entry.weight / unit) >= RATE_MIN
         ]
 
-    def _record(self, operation: Operation | KeyRead, routing: Routing, weight: float) -> None:
+    def _record(self, operation: Sampled, routing: Routing, weight: float) -> None:
         count = self._interval
         if isinstance(operation, Proposal):
             keys = _written_keys(operation)
@@ -122,7 +124,7 @@ class TrafficSampler:
             traffic, key = self.writes, keys[int(self._rng.random() * len(keys))]
             count *= len(keys)
         else:
-            traffic, key = self.reads, operation.key
+            traffic, key = self.reads, operation if isinstance(operation, bytes) else operation.key
         shard = routing(key)
         traffic.totals[shard] = traffic.totals.get(shard, 0) + count
         traffic.shards[shard] = traffic.shards.get(shard, 0.0) + count * weight

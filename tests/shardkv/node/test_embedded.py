@@ -610,7 +610,7 @@ def test_call_racing_with_close_does_not_hang(
 
     monkeypatch.setattr(loop_thread, "LoopResult", closing)
     with contextlib.suppress(shardkv.ShardKVError):  # raised if the close reached the loop first
-        assert kv.get("a") == b"1"
+        assert kv.put("a", "2") == 2
     closer.join()
 
     with pytest.raises(shardkv.Closed):
@@ -640,9 +640,9 @@ def test_signal_handler_may_use_the_store(
         monkeypatch.setattr(loop_thread, "LoopResult", interrupted)
         if closes:
             with pytest.raises(shardkv.Closed):
-                kv.get("k")
+                kv.put("other", "v")
         else:
-            assert kv.get("k") == b"v"
+            assert kv.put("other", "v")
     finally:
         signal.signal(signal.SIGUSR1, before)
         kv.close()
@@ -665,13 +665,13 @@ def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
             asked.wait()
             signal.pthread_kill(main, signal.SIGINT)
 
-        store.get_row = never  # type: ignore[method-assign]
+        store.remaining = never  # type: ignore[method-assign]
         interrupter = threading.Thread(target=interrupt, daemon=True)
         interrupter.start()
         with pytest.raises(KeyboardInterrupt):
-            kv.get("a")
+            kv.remaining("a")
         interrupter.join()
-        del store.get_row  # type: ignore[attr-defined]
+        del store.remaining  # type: ignore[attr-defined]
 
         assert kv.put("a", "1") == 1
 

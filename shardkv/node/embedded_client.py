@@ -1,0 +1,145 @@
+"""The clients of an embedded store, which bypass the transport for single gets and plain writes.
+
+Gets are served by `EmbeddedReads`. A blocking write goes through the request engine as usual, which
+numbers it and enforces its timeout, but its first attempt is proposed without a frame. The link
+receives the result as if it had sent that frame, so retries keep the write's sequence number, and
+it is applied at most once.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from sys import is_finalizing
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, cast
+
+from labrpc.transport import Address
+from raft.errors import OutcomeUnknown
+from shardkv.client.blocking import LoopCaller
+from shardkv.client.calling_thread import CallingThread
+from shardkv.client.clerk import Clerk, reject_file_head
+from shardkv.client.engine.arguments import encode_key, positive_seconds
+from shardkv.client.engine.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.consistency import LINEARIZABLE, Consistency, reading
+from shardkv.node.embedded_reads import EmbeddedReads
+from shardkv.protocol.command_codec import decode
+from shardkv.protocol.commands import Mutation
+from shardkv.protocol.kv import FailureReason, Proposal, Reply, Status
+from shardkv.types import Answer, Row
+
+if TYPE_CHECKING:
+    from shardkv.client.usage_reports import HotReport
+
+
+class EmbeddedClerk(Clerk):
+    """The asyncio client of an embedded store. The other arguments are `Clerk`'s."""
+
+    def __init__(self, *args: Any, reads: EmbeddedReads, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._reads = reads
+
+    async def get_row(
+        self,
+        key: bytes | str,
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> Row:
+        if reading(consistency, max_age) is LINEARIZABLE and session is None:
+            name = encode_key(key)
+            self._operations.check_open()
+            if timeout is not None:
+                positive_seconds(timeout)
+            if (row := self._reads.read(name)) is not None:
+                await asyncio.sleep(0)  # A polling loop would otherwise starve the store.
+                return reject_file_head(name, row)
+        return await super().get_row(
+            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
+        )
+
+    async def hot(
+        self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None
+    ) -> "HotReport":
+        self._operations.check_open()
+        self._reads.sample()
+        return await super().hot(prefix, limit=limit, timeout=timeout)
+
+
+class EmbeddedCalls(CallingThread):
+    """The single-key calls of a blocking embedded store. Create it on the store's event loop.
+
+    Args:
+        yield_gil: Lets other threads run. A thread that only reads would keep the GIL for 5 ms
+            whenever a call of another thread needs it, which a put does several times.
+    """
+
+    def __init__(self, clerk: Clerk, on_loop: LoopCaller, yield_gil: Callable[[], None]) -> None:
+        assert isinstance(clerk, EmbeddedClerk)
+        super().__init__(clerk, cast(Any, None), on_loop)  # Only `_run` would borrow connections.
+        self._reads, self._budget = clerk._reads, self._engine.shared.budget
+        self._yield_gil = yield_gil
+
+    def read_row(self, key: bytes) -> Row:
+        row: Row = self._run(self._engine, Pending(self._unsent, key), None)
+        return row
+
+    def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
+        if pending.op is None and pending.read_session is None and not is_finalizing():
+            assert pending.key is not None
+            if timeout is not None:
+                positive_seconds(timeout)
+            if self._threads or self._budget.operations:
+                self._yield_gil()
+            if (row := self._reads.read(pending.key)) is not None:
+                return row
+        try:
+            self._threads.add(get_ident())
+            return self._on_loop(self._begin, engine, pending, timeout)
+        finally:
+            self._threads.discard(get_ident())
+
+    # On the event loop
+
+    def _begin(
+        self, engine: Operations, pending: Pending, timeout: float | None
+    ) -> asyncio.Future[Any]:
+        """Submit an operation to the engine, and take a plain write back from its link's queue."""
+        pending.future = self._loop.create_future()
+        engine.submit(pending, timeout).add_done_callback(lambda _: engine.abandon(pending))
+        is_plain = type(pending) is Pending and pending.read_session is None
+        if is_plain and pending.session is not None and (route := engine.borrow_route(pending)):
+            link, leader = route
+            for queued in link.drain_queue():
+                if queued is not pending or not self._propose(link, leader, pending):
+                    link.enqueue(queued)
+        return pending.future
+
+    def _propose(self, link: LeaderLink, leader: Address, write: Pending) -> bool:
+        """Propose a write and return True, unless the group's admission checks reject it."""
+        server, data = self._reads.server, cast(bytes, write.to_wire())
+        command = cast(Mutation, decode(data))
+        has_disk_space = server.has_disk_space()
+        if server.proposal_filter.check(command, has_disk_space=has_disk_space) is not None:
+            return False
+        write.send_count, write.in_flight = 1, True
+        proposed = server.rsm.submit_frame((data,), (command,))
+        proposed.add_done_callback(partial(_on_outcome, link, leader, write))
+        self._reads.served.append(Proposal(data, command))
+        return True
+
+
+def _on_outcome(
+    link: LeaderLink, leader: Address, write: Pending, proposed: asyncio.Future[list[object]]
+) -> None:
+    """Pass an outcome of `submit_frame` to the link. Only one of its errors is not definite."""
+    (outcome,) = proposed.result()
+    failure = FailureReason.UNKNOWN if isinstance(outcome, OutcomeUnknown) else FailureReason.BUSY
+    reply = Reply(Status.ANSWERED, results=(outcome if isinstance(outcome, Answer) else failure,))
+    write.in_flight = False
+    if not write.future.done():
+        link.resume(write, Attempt(leader, 0, reply, 0.0))

@@ -1,0 +1,91 @@
+"""Tests for `get_from_any_thread`, with the other thread's work placed between any two lines."""
+
+import asyncio
+import threading
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raft.disk import memory
+from raft.disk.leveldb import LevelDB
+from raft.disk.memory import MemoryDisk
+from raft.errors import Unavailable
+from tests.support.interleaving import before_every_line, count_lines, interleave
+
+OTHER_ROWS = [b"%02d" % number for number in range(12)]
+RESHAPE = [[(key, b"") for key in OTHER_ROWS], [(key, None) for key in OTHER_ROWS]]
+"""Two batches that add leaves before the row `kept`, and then remove them."""
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> MemoryDisk:
+    monkeypatch.setattr(memory, "LEAF_ROWS_MAX", 2)
+    disk = MemoryDisk()
+    disk.write([(b"kept", b"value")])
+    return disk
+
+
+def read_kept(disk: MemoryDisk | LevelDB) -> object:
+    with suppress(Unavailable):
+        return disk.get_from_any_thread(b"kept")
+    return "unavailable"
+
+
+def test_a_read_during_a_memory_write_never_misses_an_unrelated_row(disk: MemoryDisk) -> None:
+    seen = set()
+    with before_every_line(lambda: seen.add(read_kept(disk))):
+        for batch in RESHAPE:
+            disk.write(batch)
+
+    assert seen == {b"value", "unavailable"}
+
+
+def test_a_memory_write_during_a_read_never_hides_an_unrelated_row(disk: MemoryDisk) -> None:
+    read = partial(read_kept, disk)
+    seen = {
+        interleave(read, step, partial(disk.write, batch))
+        for step in range(count_lines(read))
+        for batch in RESHAPE
+    }
+
+    assert seen == {b"value", "unavailable"}
+
+
+def test_a_row_stays_visible_on_its_way_from_the_buffer_to_a_table(tmp_path: Path) -> None:
+    async def main() -> set[object]:
+        db, seen = LevelDB.create(tmp_path), set()
+        db.write([(b"kept", b"value")])
+        with before_every_line(lambda: seen.add(read_kept(db))):
+            await db.flush()
+        await db.close()
+        return seen
+
+    assert asyncio.run(main()) == {b"value"}
+
+
+def test_close_waits_for_a_thread_that_is_inside_leveldb(tmp_path: Path) -> None:
+    """LevelDB would read freed memory."""
+    entered, may_leave = threading.Event(), threading.Event()
+
+    def slow_get(db: LevelDB, key: bytes) -> bytes:
+        entered.set()
+        may_leave.wait()
+        return b"closed" if db._db.closed else b"open"
+
+    async def main() -> None:
+        db = LevelDB.create(tmp_path)
+        db._shared_get = partial(slow_get, db)
+        reading = asyncio.create_task(asyncio.to_thread(read_kept, db))
+        await asyncio.to_thread(entered.wait)
+        closing = asyncio.create_task(db.close())
+        for _ in range(20):  # An idle database closes in fewer iterations.
+            await asyncio.sleep(0)
+        later = db._shared_get is None and read_kept(db)
+        may_leave.set()
+        await closing
+
+        assert (await reading, later) == (b"open", "unavailable")
+
+    asyncio.run(main())
