@@ -1,0 +1,191 @@
+"""Measure the embedded store beside sqlite3 and diskcache, with every write synced.
+
+    python -m bench.embedded [--keys 100000] [--rounds 15] [--scale 1]
+
+All three stores run in this process, in one temporary directory, and hold the same keys with values
+of 100 bytes. In each round, one thread runs each operation on every store in turn. CPU time is that
+of the whole process, so it includes the background threads of `shardkv.open`.
+
+- shardkv: `shardkv.open` with its defaults. The loaded keys are compacted into tables, so most gets
+  do not find their key in the write buffer.
+- sqlite3: one `WITHOUT ROWID` table, `journal_mode=WAL`, `synchronous=FULL`, and autocommit.
+- diskcache: `sqlite_synchronous=2` (FULL) and `eviction_policy="none"`. Its default journal is a
+  WAL. With its default of `synchronous=NORMAL`, a power failure could lose acknowledged writes.
+
+A bulk put is one transaction in sqlite3 and diskcache. diskcache cannot list a prefix. Every write
+has a new value, because SQLite does not sync a write that changes nothing.
+"""
+
+import argparse
+import sqlite3
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from importlib.metadata import version
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import shardkv
+from bench.measuring import median, quantile, save
+from bench.stores import OURS
+
+SQLITE: Final = "sqlite3"
+DISKCACHE: Final = "diskcache"
+VALUE_BYTES: Final = 100
+BULK_KEYS: Final = 1000
+LISTED_KEYS: Final = 10
+"""The keys are decimal numbers, so this many share a prefix without the last digit."""
+CALLS: Final = {"get": 2000, "put": 200, "put_many": 2, "list": 50}
+"""The number of calls per round and store."""
+
+
+class Subject(NamedTuple):
+    """The operations of one store. `list` returns the rows with a prefix."""
+
+    get: Callable[[str], object]
+    put: Callable[[str, bytes], object]
+    put_many: Callable[[Mapping[str, bytes]], object]
+    list: Callable[[str], Sequence[object]] | None
+    after_load: Callable[[], object] = lambda: None
+
+
+@contextmanager
+def open_shardkv(path: Path) -> Iterator[Subject]:
+    with shardkv.open(path) as kv:
+        yield Subject(
+            kv.get, kv.put, kv.put_many, lambda prefix: [*kv.list(prefix, values=True)], kv.compact
+        )
+
+
+@contextmanager
+def open_sqlite(path: Path) -> Iterator[Subject]:
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.execute("PRAGMA journal_mode=WAL")
+        db.execute("PRAGMA synchronous=FULL")
+        db.execute("CREATE TABLE kv (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID")
+
+        def get(key: str) -> object:
+            return db.execute("SELECT value FROM kv WHERE key = ?", (key,)).fetchone()[0]
+
+        def put(key: str, value: bytes) -> None:
+            db.execute("REPLACE INTO kv VALUES (?, ?)", (key, value))
+
+        def put_many(values: Mapping[str, bytes]) -> None:
+            db.execute("BEGIN")
+            db.executemany("REPLACE INTO kv VALUES (?, ?)", values.items())
+            db.execute("COMMIT")
+
+        def list_prefix(prefix: str) -> Sequence[object]:
+            query = "SELECT key, value FROM kv WHERE key >= ? AND key < ? ORDER BY key"
+            return db.execute(query, (prefix, prefix + "~")).fetchall()
+
+        yield Subject(get, put, put_many, list_prefix)
+
+
+@contextmanager
+def open_diskcache(path: Path) -> Iterator[Subject]:
+    try:
+        import diskcache
+    except ImportError:
+        raise SystemExit("bench: diskcache is not installed; run `make dev`") from None
+
+    with diskcache.Cache(str(path), sqlite_synchronous=2, eviction_policy="none") as cache:
+
+        def put_many(values: Mapping[str, bytes]) -> None:
+            with cache.transact():
+                for key, value in values.items():
+                    cache.set(key, value)
+
+        yield Subject(cache.get, cache.set, put_many, None)
+
+
+STORES: Final = {OURS: open_shardkv, SQLITE: open_sqlite, DISKCACHE: open_diskcache}
+
+
+def arguments_of(operation: str, keys: Sequence[str], rng: Random) -> tuple[Any, ...]:
+    """Return the arguments of one call."""
+    if operation == "put_many":
+        return ({key: rng.randbytes(VALUE_BYTES) for key in rng.sample(keys, BULK_KEYS)},)
+    key = rng.choice(keys)
+    if operation == "put":
+        return key, rng.randbytes(VALUE_BYTES)
+    return (key[:-1] if operation == "list" else key,)
+
+
+def measure(
+    call: Callable[..., object], calls: Sequence[tuple[Any, ...]]
+) -> tuple[dict[str, float], list[Any]]:
+    """Make the calls. Return their mean CPU time and their latency, and their results."""
+    results, moments = [], [time.perf_counter()]
+    cpu_before = time.process_time()
+    for arguments in calls:
+        results.append(call(*arguments))
+        moments.append(time.perf_counter())
+    cpu = (time.process_time() - cpu_before) / len(calls)
+    took = [end - begin for begin, end in pairwise(moments)]
+    p50, p99 = quantile(took, 0.5), quantile(took, 0.99)
+    return {"cpu_us": cpu * 1e6, "p50_us": p50 * 1e6, "p99_us": p99 * 1e6}, results
+
+
+def check(operation: str, results: Mapping[str, list[Any]]) -> None:
+    """Exit unless the stores have returned the same values, or the expected number of rows."""
+    if operation == "get" and any(found != results[OURS] for found in results.values()):
+        raise SystemExit("bench: the stores returned different values")
+    if operation == "list" and {len(rows) for found in results.values() for rows in found} != {
+        LISTED_KEYS
+    }:
+        raise SystemExit(f"bench: a listing did not return {LISTED_KEYS} keys")
+
+
+def run(subjects: Mapping[str, Subject], options: argparse.Namespace) -> list[dict[str, Any]]:
+    rng = Random(1)
+    keys = [f"key/{number:09}" for number in range(options.keys)]
+    for begin in range(0, len(keys), BULK_KEYS):
+        values = {key: rng.randbytes(VALUE_BYTES) for key in keys[begin : begin + BULK_KEYS]}
+        for subject in subjects.values():
+            subject.put_many(values)
+    for subject in subjects.values():
+        subject.after_load()
+    rows = []
+    for operation, count in CALLS.items():
+        functions = {name: f for name in subjects if (f := getattr(subjects[name], operation))}
+        rounds: dict[str, list[dict[str, float]]] = {name: [] for name in functions}
+        for _ in range(1 + options.rounds):  # The first round warms up, and is not reported.
+            size = max(1, round(count * options.scale))
+            calls = [arguments_of(operation, keys, rng) for _ in range(size)]
+            results = {}
+            for name in rng.sample(list(functions), len(functions)):
+                figures, results[name] = measure(functions[name], calls)
+                rounds[name].append(figures)
+            check(operation, results)
+        for name, (_, *seen) in rounds.items():
+            rows.append({"operation": operation, "store": name, "rounds": seen})
+            cpu, p50, p99 = (median(one[figure] for one in seen) for figure in seen[0])
+            print(f"{operation:9} {name:10} CPU {cpu:9.1f} µs  p50 {p50:9.1f}  p99 {p99:9.1f}")
+    return rows
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--keys", type=int, default=100_000, help="keys in each store")
+    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--scale", type=float, default=1.0, help="factor on the calls per round")
+    parser.add_argument("--out", default="embedded", help="name of the result file")
+    options = parser.parse_args(arguments)
+    if options.keys < BULK_KEYS or options.keys % BULK_KEYS or options.rounds < 1:
+        parser.error(f"--keys must be a positive multiple of {BULK_KEYS}, and --rounds positive")
+    with ExitStack() as stack:
+        place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-embedded-")))
+        subjects = {
+            name: stack.enter_context(start(place / name)) for name, start in STORES.items()
+        }
+        rows = run(subjects, options)
+    versions = {SQLITE: sqlite3.sqlite_version, DISKCACHE: version(DISKCACHE)}
+    save(options.out, options, rows=rows, versions=versions)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,26 @@
+"""Tests for the benchmark of the embedded store."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from bench import embedded
+from bench.pages.embedded import embedded as section
+
+
+@pytest.mark.slow
+def test_a_small_run_yields_a_complete_section(tmp_path: Path) -> None:
+    embedded.main(["--keys=1000", "--rounds=1", "--scale=0.01", f"--out={tmp_path / 'found'}"])
+
+    *_, table = section(json.loads((tmp_path / "found.json").read_text()))
+
+    cells = [line.split("|")[2:-1] for line in table.splitlines()[2:]]
+    assert [sum(cell.strip() != "" for cell in line) for line in cells] == [4, 4, 4, 2]
+
+
+def test_wrong_results_end_the_benchmark() -> None:
+    with pytest.raises(SystemExit, match="different values"):
+        embedded.check("get", {"shardkv": [None], "sqlite3": [b"value"]})
+    with pytest.raises(SystemExit, match="did not return 10 keys"):
+        embedded.check("list", {"shardkv": [[]], "sqlite3": [[b"row"] * 10]})
