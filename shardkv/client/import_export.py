@@ -44,7 +44,7 @@ from shardkv.protocol.lists import ListEntry
 from shardkv.util.output_files import is_stream, open_output
 from shardkv.util.text import quoted, shown
 
-BATCH_ROWS: Final = 512
+BATCH_ROWS: Final = 1_024
 BATCH_BYTES: Final = 8 * MIB
 _KEYWORDS: Final = {
     "--header": "header=True",

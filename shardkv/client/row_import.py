@@ -21,9 +21,9 @@ first, so an interrupted import never leaves a key without them.
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Final, Protocol
 
 from shardkv.client.bulk import PutRow
 from shardkv.client.engine.group_calls import gather_all
@@ -48,6 +48,9 @@ from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.transactions import Version as VersionCheck
 from shardkv.types import Put, Version
 from shardkv.util.text import quoted
+
+SINGLE_PUTS_MAX: Final = 128
+"""Maximum number of rows in flight that need a write of their own."""
 
 
 class ImportStore(KeyStore, Protocol):
@@ -139,7 +142,7 @@ class RowImporter:
             Unavailable: Segments were deleted during the import. Their collection is unchanged.
             ShardKVError: A write failed.
         """
-        prefix, plain, others = self._prefix, [], []
+        prefix, plain, others, omitted = self._prefix, [], [], list[Record]()
         for record in records:
             _, key, value, ttl = record
             if self._if_absent or not is_plain(key, value) or (prefix and form_of(prefix + key)):
@@ -147,14 +150,17 @@ class RowImporter:
             else:
                 plain.append((prefix + key, value, ttl))
 
-        async def put_plain() -> bool:
+        async def put_plain() -> None:
             for outcome in await self._store._put_each(plain):
                 if isinstance(outcome, ShardKVError):
                     raise outcome
-            return True
 
-        _, *written = await gather_all([put_plain(), *[self._put(*row[1:]) for row in others]])
-        return [row for row, is_written in zip(others, written, strict=True) if not is_written]
+        async def put_others(rows: Iterator[Record]) -> None:
+            omitted.extend([row for row in rows if not await self._put(*row[1:])])
+
+        shared = [iter(others)] * min(len(others), SINGLE_PUTS_MAX)
+        await gather_all([put_plain(), *map(put_others, shared)])
+        return omitted
 
     async def _put(self, key: bytes, value: bytes, ttl: float | None) -> bool:
         """Import any row, and return False if it was omitted."""

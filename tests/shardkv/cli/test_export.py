@@ -122,15 +122,15 @@ def test_partial_file_of_a_killed_export_is_ignored(tmp_path: Path) -> None:
 
 def test_interrupted_import_reports_its_progress() -> None:
     class Full:
-        left = 600
+        left = 1100
 
         async def _put_each(self, rows: list[object]) -> list[Version | DiskFull]:
             written, self.left = min(self.left, len(rows)), max(0, self.left - len(rows))
             full = DiskFull(ShardId(1), GroupId(1))
             return [Version(1)] * written + [full] * (len(rows) - written)
 
-    store, rows = Full(), iter([(b"%d" % number, b"") for number in range(2000)])
-    progress = "incomplete: the first 512 rows were written, the next 512 may have been, and no"
+    store, rows = Full(), iter([(b"%d" % number, b"") for number in range(3000)])
+    progress = "incomplete: the first 1024 rows were written, the next 1024 may have been, and no"
     with pytest.raises(Failure, match=progress) as failed:
         asyncio.run(put_rows(store, rows, RowImporter(store, b"", CollectionSurvey())))
     assert failed.value.status == Exit.UNKNOWN

@@ -130,12 +130,12 @@ def test_earlier_exports_can_be_imported(kv: shardkv.Store, name: str, expires: 
 def test_a_failed_write_says_which_lines_were_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "in.csv").write_text("key,value\n" + "".join(f"{n},v\n" for n in range(2000)))
+    (tmp_path / "in.csv").write_text("key,value\n" + "".join(f"{n},v\n" for n in range(3000)))
     put_each = aio.Store._put_each
 
     async def failing(kv: aio.Store, rows: list[PutRow]) -> Sequence[object]:
         return await put_each(
-            kv, [(key, None if key == b"600" else v, ttl) for key, v, ttl in rows]
+            kv, [(key, None if key == b"1100" else v, ttl) for key, v, ttl in rows]
         )
 
     async def main() -> None:
@@ -144,8 +144,8 @@ def test_a_failed_write_says_which_lines_were_written(
                 await kv.import_file(tmp_path / "in.csv")
             stored = {int(row.key) async for row in kv.list()}
         assert set(range(BATCH_ROWS)) <= stored <= set(range(2 * BATCH_ROWS))
-        assert "first 512 rows were written" in caught.value.__notes__[0]
-        assert "lines 514 to 1025" in caught.value.__notes__[0]
+        assert "first 1024 rows were written" in caught.value.__notes__[0]
+        assert "lines 1026 to 2049" in caught.value.__notes__[0]
 
     monkeypatch.setattr(aio.Store, "_put_each", failing)
     asyncio.run(main())
