@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -15,6 +16,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
+from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import PutHead
@@ -33,13 +35,13 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import kv
 from shardkv.protocol.causal_tokens import NO_MARK
-from shardkv.protocol.command_codec import encode
+from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
 from shardkv.protocol.files import HEAD
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.server.transfer_source import TransferSource
-from shardkv.types import KEEP
+from shardkv.types import KEEP, LOCKED
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig, play
 from tests.support.clerks import on_the_loop
@@ -146,6 +148,8 @@ def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
             assert await world.other.get_row(key) == (values[key], versions[key])
         assert await world.other.get_many(values) == values
         assert world.times_applied() == len(values)
+        known_to_hinted_writes = {key: version for key, version, _ in world.writer._acknowledged}
+        assert known_to_hinted_writes == versions
 
     simulate(scenario, groups)
 
@@ -161,6 +165,8 @@ BAD_ROWS: dict[type[ShardKVError], tuple[Any, Any]] = {
 
 def test_bad_keys_fail_alone_and_the_first_one_is_reported() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
+        await world.ops.put(b"raises the feature level", b"", ttl=0.5)
+        await asyncio.sleep(5)
         writer, errors = world.clerk(WRITER), [*BAD_ROWS]
         for turn, expected in enumerate(errors):
             bad = [BAD_ROWS[error] for error in errors[turn:] + errors[:turn]]
@@ -171,6 +177,8 @@ def test_bad_keys_fail_alone_and_the_first_one_is_reported() -> None:
             assert type(caught.value) is expected and caught.value.operation is None
             assert caught.value.__notes__ == ["put_many: 100 of 106 keys were written"]
             assert await world.ops.get_many(VALUES) == dict(good)
+        view = writer._operations.shared.view.view
+        assert view and cluster_level(view.directory) == NEWEST_FORMAT, "chunks were not used"
 
     with_users(scenario)
 
@@ -269,6 +277,34 @@ def test_a_delayed_chunk_has_no_effect_after_its_keys_were_sent_separately() -> 
         await delayed[0]()
 
         assert await world.other.get(b"web/1") == b"later"
+        assert world.times_applied() == 2 + len(VALUES) + 1
+
+    simulate(scenario)
+
+
+def test_a_refused_chunk_is_not_split_if_an_earlier_attempt_overtakes_the_refusal() -> None:
+    async def scenario(world: World) -> None:
+        async def delay(first: Send) -> bytes:
+            world.on_chunk = partial(overtake, first)
+            raise Unknown("the frame is still on its way")
+
+        async def overtake(first: Send, retry: Send) -> bytes:
+            refusal = await retry()
+            if kv.decode_reply(refusal).results == (LOCKED,):
+                world.on_chunk = lambda send: send()
+                release()
+                await asyncio.sleep(0.3)
+                await first()
+                await world.other.put(b"web/1", b"later")
+            return refusal
+
+        await world.writer.put_many({b"warm": b"", b"up": b""})
+        release = await world.lock(LOCKED_KEY)
+        world.on_chunk = delay
+        versions = await world.writer.put_many(VALUES)
+
+        assert await world.other.get(b"web/1") == b"later"
+        assert await world.other.get_row(b"web/2") == (b"new", versions[b"web/2"])
         assert world.times_applied() == 2 + len(VALUES) + 1
 
     simulate(scenario)
