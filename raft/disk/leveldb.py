@@ -441,7 +441,6 @@ class LevelDB:
         """
         if not ranges:
             return []
-        self._prepare_scan()
         writes: list[Write] = []
         if not self._buffer.is_empty:
             start, stop = min(lo for lo, _ in ranges), max(hi for _, hi in ranges)
@@ -474,10 +473,11 @@ class LevelDB:
         except (plyvel.Error, ValueDamaged) as error:
             self._fail(error)
         self.space.record_scan(started, ranges, found, skip)
+        self._prepare_scan()  # only now, or the writer thread would take the GIL after every row
         return found
 
     def _prepare_scan(self) -> None:
-        """Submit the write buffer before a range scan if it holds many rows.
+        """Submit the write buffer at a range scan if it holds many rows.
 
         A scan must check every buffered row, but only a few rows of a submitted batch. However,
         while LevelDB is busy, submitted batches queue up and every read has to search all of them.

@@ -7,6 +7,7 @@ example, the second of two appends to a key builds on the first (safeguard H07).
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+from raft.disk.range_heads import Range, RangeHead, heads, scan_heads
 from raft.disk.write_buffer import MISSING, materialize, merge_writes
 from raft.ports import LazyRow, LazyWrite, Reader, Write
 
@@ -44,6 +45,14 @@ class LazyOverlay:
             return stored
         keys.sort(reverse=reverse)
         return merge_writes(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
+
+    def heads(
+        self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+    ) -> list[RangeHead]:
+        """Return the first rows of each range. See `raft/disk/range_heads.py`."""
+        if any(lo <= key < hi for lo, hi in ranges for key in self._rows):
+            return scan_heads(self, ranges, rows_max, bytes_max, skip)
+        return heads(self._base, ranges, rows_max, bytes_max, skip)
 
     def writes(self) -> Sequence[LazyWrite]:
         """Return the last write of each key. They form one atomic batch, so order is irrelevant."""

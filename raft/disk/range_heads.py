@@ -42,6 +42,13 @@ def heads(
     """
     if hasattr(reader, "heads"):  # `isinstance` on a protocol would take as long as the read
         return cast(HeadReader, reader).heads(ranges, rows_max, bytes_max, skip)
+    return scan_heads(reader, ranges, rows_max, bytes_max, skip)
+
+
+def scan_heads(
+    reader: Reader, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int
+) -> list[RangeHead]:
+    """Implement `heads` with one `range` call for each range."""
     found = []
     for lo, hi in ranges:
         if bytes_max <= 0:

@@ -27,11 +27,12 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from raft.disk.range_heads import heads
 from raft.ports import Reader, Rows
 from shardkv.limits import KIB
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.internal_keys import HOME, RowKind, form_of, is_specific
+from shardkv.protocol.internal_keys import HOME, RowKind, are_ordinary, form_of, is_specific
 from shardkv.protocol.range_delete_codec import DEFERRING_FORMAT, FORMAT
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_key
 from shardkv.statemachine.rows import (
@@ -40,6 +41,7 @@ from shardkv.statemachine.rows import (
     ROW_OVERHEAD_BYTES,
     after_prefix,
     row_version,
+    row_versions,
 )
 from shardkv.statemachine.shard import HeldShard
 
@@ -112,6 +114,17 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
     bytes_left = command.keys_max * BYTES_PER_KEY
     is_blocked = resume is not None
     has_locks = bool(txns.parts)
+    if lo < (end := min(hi, base + HIDDEN)):
+        # If none of these rows is special, the loop below would delete them all, at twice the cost.
+        # It then only continues behind them.
+        (head,) = heads(rows, [(lo, end)], command.keys_max, bytes_left, DATA_KEY_BYTES)
+        keys = [key for key, _ in head.rows]
+        has_heads = any(row.startswith(_HEADS, ROW_OVERHEAD_BYTES) for _, row in head.rows)
+        has_locked = has_locks and any(map(txns.is_locked, keys))
+        if are_ordinary(keys) and not has_heads and not has_locked:
+            to_delete, examined, bytes_left = keys, len(keys), bytes_left - head.size
+            highest = max(row_versions(head.rows), default=0)
+            lo = end if head.is_complete else base + keys[-1] + b"\0"
     for row_key, row in visible_rows(rows, base, lo, hi):
         key = row_key[DATA_KEY_BYTES:]
         if examined == command.keys_max or bytes_left <= 0:

@@ -1,5 +1,8 @@
 """Tests of single `DeleteRange` commands: bounds, retries, locks and the rows that they leave."""
 
+from itertools import count
+from random import Random
+
 import pytest
 
 from shardctrler.types import ShardId
@@ -7,6 +10,7 @@ from shardkv.protocol.commands import (
     BatchWrite,
     Check,
     CheckKind,
+    Command,
     DeleteRange,
     Finish,
     Op,
@@ -15,6 +19,7 @@ from shardkv.protocol.commands import (
     TrackKeys,
     TransactionId,
 )
+from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.range_delete_codec import (
     DEFERRING_FORMAT,
     FORMAT,
@@ -23,6 +28,7 @@ from shardkv.protocol.range_delete_codec import (
     is_deferred_step,
 )
 from shardkv.protocol.redis_segments import NODE, TREE_HEAD
+from shardkv.statemachine import range_delete
 from shardkv.types import ABSENT, LOCKED, Code, SessionId
 from tests.support.stores import S0, Group, delete, put, served
 
@@ -139,3 +145,47 @@ def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -
         assert (decode_step(facts), is_deferred_step(facts)) == ((2, b"k4"), True)
         group.restart()
     assert group.get(b"k4") != ABSENT
+
+
+def random_entries(seed: int) -> tuple[list[object], list[tuple[bytes, bytes]]]:
+    """Apply steps and other writes in shared entries. Return the answers and the stored rows."""
+    rng, group = Random(seed), served()
+    level = rng.choice([FORMAT, DEFERRING_FORMAT])
+    group.apply(RaiseFeatureLevel(level))
+    group.apply(TrackKeys(S0, (b"k1",)))
+    session, numbers = group.open(), count(1)
+    special = [b"k3{x}/lock/" + b"0" * 32, HIDDEN + b"chunk", b"\xff\xffz", b"k5{tag}"]
+    names = [b"k%02d" % n for n in range(60)] + special
+    values = [b"v"] * 20 + [bytes(9000)] * 3 + [TREE_HEAD + b"x"]
+    answers: list[object] = []
+    for turn in range(12):
+        commands: list[Command] = [
+            put(session, next(numbers), rng.choice(names), rng.choice(values))
+            for _ in range(rng.choice([1, 25]))
+        ]
+        if turn == 6:
+            locked = rng.choice(names[:60])
+            commands.append(put(session, next(numbers), locked, b"v"))
+            read = (Check(CheckKind.VERSION, locked, None),)
+            written = (BatchWrite(Op.PUT, rng.choice(names[:60]), b"new"),)
+            commands.append(Prepare(S0, group.open(), 1, 1, TRANSACTION, 1, read, written))
+        if rng.random() < 0.7:  # Otherwise the step has to see the writes of its own entry.
+            answers += group.entry(*commands)
+            commands = []
+        bounds = rng.choice([b"", b"k"]), rng.choice([b"", *names]), rng.choice([None, b"k4"])
+        defers = level == DEFERRING_FORMAT and rng.random() < 0.7
+        keys_max = rng.choice([1, 2, 5, 100])
+        commands.append(DeleteRange(S0, session, next(numbers), 1, *bounds, keys_max, defers))
+        answers += group.entry(*commands)
+    return answers, list(group.rows.range(b"", b"\xff"))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_bulk_path_has_the_same_effect_as_examining_each_row(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Replicas of earlier versions have only the loop, and must not diverge."""
+    in_bulk = random_entries(seed)
+    monkeypatch.setattr(range_delete, "are_ordinary", lambda keys: False)
+
+    assert random_entries(seed) == in_bulk
