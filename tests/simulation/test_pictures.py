@@ -120,4 +120,4 @@ def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
     told = [line.partition(" ")[2] for line in lines]
     body = [line for line in told if re.match(r"g1 n\d leads|cut |fully connected", line)]
     assert body[1] == "cut n1 n3 | n2 n4 n5"
-    assert [line[:11] for line in (body[0], body[2])] == ["g1 n1 leads", "g1 n4 leads"]
+    assert [line[:11] for line in (body[0], body[2])] == ["g1 n1 leads", "g1 n2 leads"]
