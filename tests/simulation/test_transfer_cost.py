@@ -24,7 +24,7 @@ from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.store_invariants import WatchedMachine
-from tests.simulation.test_cost import Calls
+from tests.support.calls import Calls
 
 SOURCE, TARGET = GroupId(1), GroupId(2)
 NODES = ["n1", "n2", "n3"]
