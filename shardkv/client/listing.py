@@ -53,6 +53,7 @@ from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
     LIST,
+    LIST_ROWS_MAX,
     ListEntry,
     ListFrame,
     ListReply,
@@ -176,6 +177,8 @@ class PageFetcher:
                 # Every group may have keys under every common prefix.
                 shard_count = total_shards if self.bounds.delimiter else len(starts)
                 rows = rows_wanted(rows_max, shard_count, total_shards)
+                if rows_max is None and type(self) is PageFetcher and self.bounds == _WHOLE_PREFIX:
+                    rows = LIST_ROWS_MAX  # Any other kind of page costs a replica more per row.
                 requests.append(self._fetch_page(view, gid, starts, rows, len(groups), until))
             actions: list[RetryAction] = []
             for run, action in await asyncio.gather(*requests):

@@ -23,7 +23,7 @@ A page ends before the first key that a transaction is about to write. If that w
 key of the page, its shard is rejected with `types.LOCKED`, as a write to the key would be, and
 contributes no rows.
 
-A response is limited to 1,000 rows and about 1 MiB, but always has space for one row. The replica
+A response is limited to 2,000 rows and about 1 MiB, but always has space for one row. The replica
 scans at most 4 MiB of rows per request, so that large values do not block the event loop. A shard
 that was skipped for that reason is rejected with REPLY_FULL.
 """
@@ -51,6 +51,8 @@ from shardkv.types import Answer, Version
 
 LIST: Final = "list"
 """The RPC method name."""
+LIST_ROWS_MAX: Final = 2 * PAGE_ROWS_MAX
+"""The most rows in a response. Nodes and clients up to 0.6.0 stop at `PAGE_ROWS_MAX`."""
 ROW_OVERHEAD_BYTES: Final = 16
 _PART: Final = 200
 T = TypeVar("T", bound=tuple[Any, ...])
@@ -222,7 +224,7 @@ decode_listed: Final = array(ListEntry, *_ROW)
 
 
 def _decode_rows(rows: Any) -> tuple[ListEntry, ...]:
-    _check_table("rows", rows, 0, PAGE_ROWS_MAX, *_ROW)
+    _check_table("rows", rows, 0, LIST_ROWS_MAX, *_ROW)
     return named_tuples(ListEntry, rows)
 
 

@@ -31,10 +31,11 @@ from raft.disk.range_heads import Range, heads
 from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId
-from shardkv.limits import MIB, PAGE_BYTES_MAX, PAGE_ROWS_MAX
+from shardkv.limits import MIB, PAGE_BYTES_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
+    LIST_ROWS_MAX,
     ROW_OVERHEAD_BYTES,
     ListEntry,
     ListFrame,
@@ -237,7 +238,7 @@ def read_page(
     machine = server.machine
     shards = [start.shard for start in frame.cursors]
     parts, spans, positions = served_spans(server, frame, found)
-    rows_max, bytes_max = min(frame.rows_max, PAGE_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
+    rows_max, bytes_max = min(frame.rows_max, LIST_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
         # The value of a write-locked key is undecided, so the page ends before that key.

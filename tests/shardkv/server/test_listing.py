@@ -20,7 +20,14 @@ from shardkv.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_B
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, pack
-from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
+from shardkv.protocol.lists import (
+    LIST_ROWS_MAX,
+    ListEntry,
+    ListFrame,
+    ListReply,
+    ShardCursor,
+    ShardPage,
+)
 from shardkv.server import reads as server_lists
 from shardkv.server.reads import SmallestKeys, serve_list
 from shardkv.statemachine.rows import RowDamaged, encode_row
@@ -169,13 +176,15 @@ def test_server_caps_page_rows_and_bytes() -> None:
     for configure in configures([A] * 4):
         group.apply(configure)
     session = group.open()
-    for seq in range(1, PAGE_ROWS_MAX + 2):
+    for seq in range(1, LIST_ROWS_MAX + 2):
         group.apply(put(session, seq, b"k%05d" % seq, b"v", floor=seq))
     reply = answered(group)
-    assert len(reply.rows) == PAGE_ROWS_MAX and reply.parts == (ShardPage(3, True),)
+    assert len(reply.rows) == LIST_ROWS_MAX and reply.parts == (ShardPage(3, True),)
+    older = answered(group, rows_max=PAGE_ROWS_MAX)  # An older client cannot decode more.
+    assert len(older.rows) == PAGE_ROWS_MAX
 
     size = VALUE_BYTES_MAX
-    for seq in range(PAGE_ROWS_MAX + 2, PAGE_ROWS_MAX + 2 + PAGE_BYTES_MAX // size + 1):
+    for seq in range(LIST_ROWS_MAX + 2, LIST_ROWS_MAX + 2 + PAGE_BYTES_MAX // size + 1):
         group.apply(put(session, seq, b"large%05d" % seq, bytes(size), floor=seq))
     reply = answered(group, prefix=b"large")
     assert 0 < sum(len(row.value or b"") for row in reply.rows) <= PAGE_BYTES_MAX
