@@ -3,7 +3,7 @@
 `watch_state.py` decides what to do for each shard and explains why no change is missed. This module
 performs the I/O: it sends one request to each group that has watched shards, and lists the shards
 whose history the leader has lost. A watch retries transient errors indefinitely, and
-`engine/leader_monitor.py` moves it off a hung leader. It ends when it or its client is closed, or
+`engine/leaders.py` moves it off a hung leader. It ends when it or its client is closed, or
 with a permanent error: the user lacks permission, the request is invalid, or the cluster was
 replaced.
 

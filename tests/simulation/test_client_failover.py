@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
+from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown
 from shardkv.server.authorization import RestrictedCaller
@@ -18,7 +20,7 @@ from shardkv.util.backoff import BACKOFF_SECONDS_MAX
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.support.limited_users import AuthorizedCluster, shard_of, with_users
-from tests.support.seeds import some
+from tests.support.seeds import release_except, some
 from tests.support.users import READER
 
 NOTICE_SECONDS = 0.1
@@ -224,31 +226,99 @@ def test_a_read_only_user_finds_the_new_leader_without_being_denied(
     assert denials == []
 
 
+@pytest.mark.parametrize("known", ["the old leader", "the new leader"])
 @pytest.mark.parametrize("seed", some(range(4)))
-def test_an_idle_watch_follows_a_leader_that_the_client_does_not_know_as_a_member(
-    seed: int,
-) -> None:
-    """All members but the leader have changed since the client fetched its view."""
+def test_an_idle_watch_follows_a_failover_after_the_members_changed(seed: int, known: str) -> None:
+    """Of the group's three members, the watcher's view has only one."""
 
     async def main() -> None:
         cluster, kv = await start(f"members/{seed}")
         watcher, _ = cluster.client()
         watch = await watcher.watch(key="key")
-        await asyncio.sleep(1)
+        await asyncio.sleep(0.1)
         view = watcher._internals.engine.shared.view
         current, gid, old = view.view, cluster.gids[0], leader_of(cluster)
         record = current.directory.groups[gid]
-        members = [
-            each if each.address == old.address else each._replace(address=f"gone {each.node}")
-            for each in record.members
-        ]
+        old.pause()
+        await kv.put("key", "new")
+        new = kv._internals.engine.shared.leaders.known[gid]
+        if known == "the new leader":
+            members = [each for each in record.members if each.address == new]
+        else:
+            members = [
+                each if each.address == old.address else each._replace(address=f"gone {each.node}")
+                for each in record.members
+            ]
         groups = {**current.directory.groups, gid: record._replace(members=tuple(members))}
         view.view = current._replace(directory=replace(current.directory, groups=groups))
-        old.pause()
-
-        await kv.put("key", "new")
 
         async with asyncio.timeout(3):
             assert (await anext(watch)).value == b"new"
+
+    run(main())
+
+
+def test_an_interrupted_write_has_an_unknown_outcome_until_it_is_answered() -> None:
+    """The old leader commits the write, and its reply is lost. The retry is never sent."""
+
+    async def main() -> None:
+        cluster, kv = await start("interrupted")
+        await kv.put("key", "old")
+        old, engine = leader_of(cluster), kv._internals.engine
+        cluster.network.cut(old.address, cluster.client_addresses[0])
+        write = asyncio.ensure_future(kv.put("key", "new", timeout=0.9))
+        await asyncio.sleep(0.05)
+        engine._links[cluster.gids[0]]._start_backoff(5)
+        fail_leader(cluster, "cut from peers")
+
+        with pytest.raises(OutcomeUnknown):
+            await write
+
+        assert engine.shared.leaders.known[cluster.gids[0]] != old.address
+        assert await cluster.client()[0].get("key") == b"new"
+
+    run(main())
+
+
+def test_closing_a_client_ends_its_probes() -> None:
+    async def main() -> None:
+        cluster, kv = await start("closing")
+        for node in cluster.nodes.values():
+            node.pause()
+        read = asyncio.ensure_future(kv.get("key"))
+        await asyncio.sleep(2 * PROBE_DELAY_SECONDS)
+        probes = [*kv._internals.engine.shared.leaders._tasks.values()]
+
+        await kv.close()
+
+        assert probes and all(probe.done() for probe in probes)
+        await asyncio.gather(read, return_exceptions=True)
+
+    run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", release_except(range(8), 4))
+def test_a_large_read_on_a_slow_link_succeeds_while_a_watch_confirms_the_leader(seed: int) -> None:
+    async def main() -> None:
+        cluster, kv = await start(f"slow/{seed}")
+        await kv.put("large", bytes(1_000_000))
+        reader, _ = cluster.client()
+        await reader.get("key")
+        reader._internals.engine.shared.new_transport = partial(
+            cluster.network.transport, Address("watches")
+        )
+        watch = await reader.watch(key="key")
+        for node in cluster.nodes.values():
+            slow = Faults(bytes_per_second=150_000)
+            cluster.network.set_faults(slow, node.address, cluster.client_addresses[-1])
+
+        read = asyncio.ensure_future(reader.get("large", timeout=16))
+        while not read.done():
+            await kv.put("key", "v")
+            await anext(watch)
+            await asyncio.sleep(0.02)
+
+        assert await read == bytes(1_000_000)
 
     run(main())

@@ -12,14 +12,16 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.engine.operation import SESSIONS_PER_SHARD_MAX
-from shardkv.errors import Unavailable
+from shardkv.client.engine.operation import SESSIONS_PER_SHARD_MAX, Pending, ShardSessions
+from shardkv.errors import PermissionDenied, Unavailable
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.kv import KV_3, LEVEL_TOO_LOW
-from shardkv.types import KEEP, Put
+from shardkv.types import KEEP, Put, SessionId
 from simulator.cluster import SimCluster
+from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
+from tests.support.users import WATCHER
 
 KEYS = [f"key {number}" for number in range(12)]
 WRITES: list[Callable[[Clerk], Awaitable[object]]] = [
@@ -127,3 +129,45 @@ def test_below_its_feature_level_a_write_is_never_sent_and_uses_no_shared_sessio
         assert session_counts(cluster) == [1]
 
     run(main())
+
+
+def test_a_denied_session_fails_and_releases_the_waiting_writes_of_every_kind() -> None:
+    async def scenario(world: AuthorizedCluster) -> None:
+        await world.ops.put("key", "v", ttl=KEEP)  # This raises the cluster's feature level.
+        kv = world.clerk(WATCHER)
+        writes = kv.put("key", "v"), kv.put("key", "v", ttl=600), kv.add("key")
+
+        errors = await asyncio.gather(*writes, return_exceptions=True)
+
+        assert [isinstance(error, PermissionDenied) for error in errors] == [True] * 3
+        assert kv._internals.engine.shared.budget.operations == 0
+
+    with_users(scenario)
+
+
+def test_the_threads_session_is_lent_again_after_another_kind_of_write_used_it() -> None:
+    async def main() -> None:
+        cluster = SimCluster(RngStreams("lent"), nodes=3, groups=1, nshards=1)
+        kv, _ = await cluster.bootstrap()
+        await kv.put("key", "v")
+        sessions, loop = kv._internals.engine._sessions[0], asyncio.get_running_loop()
+        sessions.lend(loop.time())
+
+        await kv.delete_prefix("absent/")
+
+        assert sessions.borrow(Pending(loop.create_future(), b"key"), loop.time())
+        assert session_counts(cluster) == [1]
+
+    run(main())
+
+
+def test_a_spare_session_serves_the_engine_that_takes_it() -> None:
+    sessions = ShardSessions("plain", window=1)
+    sessions.add_session(SessionId(1), 0.0)
+    sessions.lend(0.0)
+    sessions.add_session(SessionId(2), 0.0)
+    writes = [Pending(None, b"key") for _ in range(2)]
+
+    assert all(sessions.assign_seq(write, 0.0, "ttl") for write in writes)
+
+    assert [write.session.number for write in writes] == [2, 1]

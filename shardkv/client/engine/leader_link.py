@@ -133,8 +133,6 @@ class LeaderLink(Link[Pending]):
         self._attempt_timeout = CALL_SECONDS
         self._seconds_per_byte = 0.0  # Measured with the last large frame.
         self._upload_bytes = 0  # The size of the large frames in flight.
-        # Whether any member has responded since the last timeout.
-        self._responded_since_timeout = False
         self._batch_limit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
         self._gathered = 0  # The queue's length when `_is_gathering` last saw it grow.
@@ -289,7 +287,7 @@ class LeaderLink(Link[Pending]):
         """Act on the outcome of a frame, whether this link or a calling thread sent it."""
         to, outcome = attempt.to, attempt.outcome
         if isinstance(outcome, Reply):
-            self._any_responded = self._responded_since_timeout = True
+            self._any_responded = True
             if attempt.frame_bytes >= LARGE_FRAME_BYTES:
                 self._seconds_per_byte = attempt.seconds / attempt.frame_bytes
             self._on_reply(to, batch, outcome, attempt.seconds)
@@ -320,11 +318,11 @@ class LeaderLink(Link[Pending]):
     def _on_no_reply(self, batch: Sequence[Pending], frame_bytes: int, elapsed: float) -> None:
         """Handle a frame that may have been delivered and got no usable reply."""
         # Operations remember their own timeout, because any quick reply resets that of the link.
-        if self._responded_since_timeout or len(self._members) == 1:
+        # A timeout clears the known leader, so if there is one, a member has responded since.
+        if self.gid in self._leaders.known or len(self._members) == 1:
             limit = self._slow_link_timeout(batch, frame_bytes)
         else:
             limit = self._attempt_timeout_max(batch, frame_bytes)
-        self._responded_since_timeout = False
         for pending in batch:
             pending.maybe_sent = True
             if elapsed > CALL_SECONDS / 2:

@@ -3,7 +3,7 @@
 A node that hangs or loses power closes no connection, so a caller cannot tell it from a slow one.
 While a reply is late, the client therefore probes the group's other members. It interrupts the call
 only when one of them reports that it is the leader. A leader that is merely busy or far away thus
-gets neither a probe nor a duplicate.
+gets no duplicates, except while its predecessor has not yet noticed that it was deposed.
 
 A long poll is never late by itself. The client pings a node that has open polls and has not
 responded for a second, and the polls are late while that ping is.
@@ -38,6 +38,8 @@ PROBE_INTERVAL_SECONDS_MAX: Final = 0.5
 """Bounds of the interval between probes, which is a twentieth of the search's duration so far."""
 IDLE_SECONDS: Final = 1.0
 """A node with open polls is pinged after this long without a response."""
+POLL_CHECK_SECONDS: Final = 0.25
+"""The least interval between probes for long polls, which every idle client may have open."""
 PROBE_TIMEOUT_SECONDS: Final = 1.0
 _TIMER_SLACK_SECONDS: Final = 0.005
 _PROBE: Final = encode(OpenSession(ShardId(SHARDS_MAX)))
@@ -213,9 +215,10 @@ class Leaders:
             if call.is_abandoned is not None and call.is_abandoned():
                 self._interrupt(call, None)
                 continue
-            if call.is_poll and len(self._members(call.gid)) < 2:
+            if call.is_poll and [*self._members(call.gid)] == [call.to]:
                 continue  # No other member could take over.
-            next_check = min(next_check, now + PROBE_INTERVAL_SECONDS_MIN)
+            interval = POLL_CHECK_SECONDS if call.is_poll else PROBE_INTERVAL_SECONDS_MIN
+            next_check = min(next_check, now + interval)
             if call.is_poll:
                 self._start(call.to, None, partial(self._ping, call.transport, call.to))
                 overdue -= LATE_SECONDS_MIN

@@ -285,8 +285,8 @@ class ShardSessions(Generic[E]):
 
     All engines use the first session, so most clients need no other. Each further session serves
     one engine, and each engine has its own queue and limit. A write that is stuck, for example
-    behind a lock, can therefore fill the first session's window, but never keeps another engine
-    from getting numbers. Two-phase commit depends on this to release its locks.
+    behind a lock, can therefore fill the first session's window, but another engine still gets
+    numbers, unless the shard is at its session limit. Two-phase commit needs them to make progress.
 
     One session may be lent to threads that make blocking calls, so that they need no sessions of
     their own. Invariant: a session is in `_sessions`, where only the event loop uses it, or in
@@ -294,6 +294,7 @@ class ShardSessions(Generic[E]):
 
     Attributes:
         opener: The engine that sends the requests for new sessions.
+        owes_loan: Whether another engine took the spare session, and must lend it again when done.
         waiting: The waiting writes of each engine that has any.
     """
 
@@ -306,11 +307,13 @@ class ShardSessions(Generic[E]):
         "failure",
         "opener",
         "opening",
+        "owes_loan",
         "waiting",
     )
 
     def __init__(self, opener: E, window: int = SESSION_WINDOW) -> None:
         self.opener = opener
+        self.owes_loan = False
         self._sessions: list[Session] = []
         self._spare: list[Session] = []
         self._lent: Session | None = None  # Either spare or held by a thread.
@@ -334,6 +337,7 @@ class ShardSessions(Generic[E]):
         if (spare := self._pop_spare()) is None:
             return False
         self.reclaim(spare, engine)
+        self.owes_loan = engine is not self.opener
         return self.assign_seq(write, now, engine)
 
     def lend(self, now: float) -> None:
@@ -345,7 +349,7 @@ class ShardSessions(Generic[E]):
         for session in self._sessions:
             if session.is_idle:
                 self._sessions.remove(session)
-                self._lent = session
+                self._lent, self.owes_loan = session, False
                 self._spare.append(session)
                 return
 

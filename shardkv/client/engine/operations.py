@@ -416,6 +416,8 @@ class Operations:
             sessions = self._sessions[pending.shard]
             if sessions.waiting and not self._closed:
                 self._drain_session_waiters(pending.shard, sessions)
+            elif sessions.owes_loan:
+                sessions.lend(self._loop.time())
         elif pending.op is not None and pending.shard in self._sessions:
             self._sessions[pending.shard].on_waiter_finished()
 

@@ -10,7 +10,7 @@ If the keys span several groups, a `Coordinator` (`coordinator.py`) takes over, 
 single command that was sent can no longer commit.
 
 Transactions use their own RPC methods and frames, which an older node rejects as a whole. Plain
-operations are unaffected, because they have separate links, sessions and backoffs.
+operations are unaffected, because they have separate links and backoffs.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
