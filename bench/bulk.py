@@ -94,18 +94,17 @@ def measure(store: Cluster, rows: Path, options: argparse.Namespace) -> dict[str
             found[operation] = {
                 name: median(one[name] for one in rounds) / options.calls for name in rounds[0]
             }
-        for name, seconds in (("warm-up", 0.5), ("idle", options.idle_seconds)):
+        for seconds in (options.idle_seconds / 4, options.idle_seconds):  # The first warms up.
             bystander.ask("probe", interval=1 / PROBES_PER_SECOND)
             time.sleep(seconds)
-            found[name] = stop_probe(bystander)
-        del found["warm-up"]
+            found["idle"] = stop_probe(bystander)
         exported = rows.with_name("exported.jsonl")
         for name, arguments in (("import", [str(rows)]), ("export", [str(exported), PREFIX])):
             bystander.ask("probe", interval=1 / PROBES_PER_SECOND)
             figures = timed(store, client, f"{name}_file", keys=options.keys, arguments=arguments)
-            found[name] = figures | stop_probe(bystander)
+            memory = max(map(memory_megabytes, store.pids().values()))
+            found[name] = figures | stop_probe(bystander) | {"node_memory_mb": memory}
         exported.unlink()
-    found["peak_memory_mb"] = max(memory_megabytes(pid, "VmHWM") for pid in store.pids().values())
     return found
 
 

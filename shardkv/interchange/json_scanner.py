@@ -75,6 +75,9 @@ class Scanner:
             character = self._buffer[self._at : self._at + 1]
             if character not in " \t\n\ufeff":
                 return character
+            if character == "\n":  # This ends every record of JSON Lines.
+                self.line, self._at = self.line + 1, self._at + 1
+                continue
             space = _SPACE.match(self._buffer, self._at)
             assert space is not None, "the pattern matches the empty string"
             self._advance(space.end())
