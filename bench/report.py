@@ -39,8 +39,9 @@ RUNNING: Final = """\
     shardkv bench --clients 100     # a pipelined load on your own cluster
 
 The benchmarks need Linux and an idle machine, and `TMPDIR` must be on a real disk for fsync to
-count. The row with a CPU quota needs writable cgroups. Clusters use ports from 8300, or from
-`BENCH_PORT`. Failed operations never count toward a rate, and make the command fail.
+count. The row with a CPU quota needs writable cgroups, and power losses and `bench.elections`
+need root and nftables. Clusters use ports from 8300, or from `BENCH_PORT`. Failed operations never
+count toward a rate, and make the command fail.
 
 Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` package:
 

@@ -6,9 +6,9 @@ leader's heartbeat is late, the follower therefore probes the leader's machine t
 (`labrpc/grpc/liveness.py`), and reports the leader as down if the machine does not respond.
 
 **Invariant: a leader that is only busy or far away is not reported.** Silence alone never causes a
-report, and the probe allows for the round-trip time. A network outage that lasts as long as the
-silence and the probe together does cause one. That is safe, and deposes the leader only if it
-affects a majority (`raft/core/failover.py`).
+report, and the probe allows for the round-trip time. A network outage does cause one if it swallows
+the heartbeats of the silence and both pings: by default, it may after 0.1 s and will after 0.2 s.
+That is safe, and deposes the leader only if it affects a majority (`raft/core/failover.py`).
 """
 
 import asyncio

@@ -120,6 +120,23 @@ def test_a_leader_that_only_one_follower_cannot_reach_keeps_its_groups() -> None
     run(main())
 
 
+def test_a_network_outage_shorter_than_a_heartbeat_interval_changes_no_term() -> None:
+    async def main() -> None:
+        cluster, leader = await started(0)
+        others = [node.address for node in cluster.nodes.values() if node is not leader]
+        before = terms(cluster)
+
+        for _ in range(10):
+            cluster.network.isolate(leader.address, others)
+            await asyncio.sleep(0.95 * CONFIG.heartbeat_seconds)
+            cluster.network.heal()
+            await asyncio.sleep(0.415)  # Each outage starts at another point between heartbeats.
+
+        assert terms(cluster) == before
+
+    run(main())
+
+
 def test_a_longer_election_timeout_tolerates_a_longer_network_outage() -> None:
     async def main() -> None:
         config = RaftConfig(election_seconds_min=5, election_seconds_max=10)
