@@ -10,6 +10,7 @@ import contextlib
 import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -344,6 +345,7 @@ class RunningStore(Generic[Client]):
         self._lock = threading.RLock()
         self.is_closed = False
         self._lifecycle_tasks: list[asyncio.Task[Any]] = []  # They open or close the store.
+        self._waiting_threads: set[int] = set()
         self._entered = False
         self._tasks: Tasks = WeakSet()
         self._is_client = is_client
@@ -386,6 +388,14 @@ class RunningStore(Generic[Client]):
                     raise Closed() from None
                 raise
         return self._wait_for(result)
+
+    def yield_gil(self) -> None:
+        """Let other threads run if one is in a call, which needs the GIL several times.
+
+        Each time, a thread that never blocks would otherwise keep it for 5 ms.
+        """
+        if self._waiting_threads:
+            time.sleep(0)
 
     def close(self) -> None:
         """Cancel pending operations and close the store. Further calls have no effect.
@@ -442,10 +452,13 @@ class RunningStore(Generic[Client]):
 
     def _wait_for(self, result: LoopResult[T]) -> T:
         try:
+            self._waiting_threads.add(threading.get_ident())
             return result.result()
         except BaseException:
             result.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.
             raise
+        finally:
+            self._waiting_threads.discard(threading.get_ident())
 
     def _shut_down(self) -> None:
         """Cancel the store's remaining tasks, and stop the loop's thread unless it is shared."""

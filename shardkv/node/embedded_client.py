@@ -10,8 +10,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from sys import is_finalizing
-from threading import get_ident
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from labrpc.transport import Address
 from raft.errors import OutcomeUnknown
@@ -32,6 +31,9 @@ from shardkv.types import Answer, Row
 
 if TYPE_CHECKING:
     from shardkv.client.usage_reports import HotReport
+
+GETS_PER_YIELD: Final = 8
+"""A blocking get lets other threads run this often, or about every 50 microseconds in a loop."""
 
 
 class EmbeddedClerk(Clerk):
@@ -71,18 +73,12 @@ class EmbeddedClerk(Clerk):
 
 
 class EmbeddedCalls(CallingThread):
-    """The single-key calls of a blocking embedded store. Create it on the store's event loop.
-
-    Args:
-        yield_gil: Lets other threads run. A thread that only reads would keep the GIL for 5 ms
-            whenever a call of another thread needs it, which a put does several times.
-    """
+    """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
 
     def __init__(self, clerk: Clerk, on_loop: LoopCaller, yield_gil: Callable[[], None]) -> None:
         assert isinstance(clerk, EmbeddedClerk)
         super().__init__(clerk, cast(Any, None), on_loop)  # Only `_run` would borrow connections.
-        self._reads, self._budget = clerk._reads, self._engine.shared.budget
-        self._yield_gil = yield_gil
+        self._reads, self._yield_gil = clerk._reads, yield_gil
 
     def read_row(self, key: bytes) -> Row:
         row: Row = self._run(self._engine, Pending(self._unsent, key), None)
@@ -93,15 +89,11 @@ class EmbeddedCalls(CallingThread):
             assert pending.key is not None
             if timeout is not None:
                 positive_seconds(timeout)
-            if self._threads or self._budget.operations:
+            if len(self._reads.served) % GETS_PER_YIELD == GETS_PER_YIELD - 1:
                 self._yield_gil()
             if (row := self._reads.read(pending.key)) is not None:
                 return row
-        try:
-            self._threads.add(get_ident())
-            return self._on_loop(self._begin, engine, pending, timeout)
-        finally:
-            self._threads.discard(get_ident())
+        return self._on_loop(self._begin, engine, pending, timeout)
 
     # On the event loop
 

@@ -1,6 +1,8 @@
 """Tests for `get_from_any_thread`, with the other thread's work placed between any two lines."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from contextlib import suppress
 from functools import partial
@@ -10,6 +12,7 @@ import pytest
 
 from raft.disk import memory
 from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.memory import MemoryDisk
 from raft.errors import Unavailable
 from tests.support.interleaving import before_every_line, count_lines, interleave
@@ -65,6 +68,20 @@ def test_a_row_stays_visible_on_its_way_from_the_buffer_to_a_table(tmp_path: Pat
     assert asyncio.run(main()) == {b"value"}
 
 
+def test_a_value_in_a_file_is_left_to_the_event_loop(tmp_path: Path) -> None:
+    """The file may be deleted at any moment, unless the loop's thread reads it."""
+
+    async def main() -> object:
+        db = LevelDB.create(tmp_path)
+        db.write([(b"kept", bytes(LARGE_BYTES))])
+        await db.flush()
+        found = read_kept(db)
+        await db.close()
+        return found
+
+    assert asyncio.run(main()) == "unavailable"
+
+
 def test_close_waits_for_a_thread_that_is_inside_leveldb(tmp_path: Path) -> None:
     """LevelDB would read freed memory."""
     entered, may_leave = threading.Event(), threading.Event()
@@ -89,3 +106,43 @@ def test_close_waits_for_a_thread_that_is_inside_leveldb(tmp_path: Path) -> None
         assert (await reading, later) == (b"open", "unavailable")
 
     asyncio.run(main())
+
+
+CLOSED_UNDER_READERS = """
+import asyncio, contextlib, os, pathlib, resource, sys, threading
+from raft.disk.leveldb import LevelDB
+from raft.errors import Unavailable
+
+def read(db, started):
+    with contextlib.suppress(Unavailable):
+        for n in range(10**9):
+            assert len(db.get_from_any_thread(b"%d" % (n % 30))) == 100_000
+            if n == 30:
+                started.release()
+
+async def main(path):
+    db, started = LevelDB.create(path), threading.Semaphore(0)
+    db.write([(b"%d" % n, os.urandom(100_000)) for n in range(30)])
+    await db.flush()
+    threads = [threading.Thread(target=read, args=(db, started)) for _ in range(6)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        started.acquire()
+    await db.close()
+    for thread in threads:
+        thread.join()
+
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+for number in range(15):
+    asyncio.run(main(pathlib.Path(sys.argv[1], str(number))))
+"""
+
+
+@pytest.mark.slow
+def test_closing_under_reading_threads_does_not_crash(tmp_path: Path) -> None:
+    program = [sys.executable, "-c", CLOSED_UNDER_READERS, str(tmp_path)]
+
+    done = subprocess.run(program, capture_output=True, text=True, check=False, timeout=60)
+
+    assert (done.returncode, done.stderr) == (0, "")

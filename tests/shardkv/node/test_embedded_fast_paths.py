@@ -7,7 +7,6 @@ import asyncio
 import gc
 import os
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,11 +25,13 @@ import shardkv
 from labrpc.inproc import InprocTransport
 from raft.disk.leveldb import LevelDB
 from shardkv import aio
+from shardkv.client import loop_thread
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine import leader_link
 from shardkv.client.loop_thread import LoopResult
 from shardkv.node.assembly import GroupServices
 from shardkv.node.embedded import GROUP
+from shardkv.node.embedded_client import GETS_PER_YIELD
 from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Op, OpenSession, Prepare, TransactionId
@@ -283,17 +285,25 @@ def test_an_asyncio_get_needs_no_frame_but_yields(monkeypatch: pytest.MonkeyPatc
 def test_a_get_yields_the_gil_only_while_another_call_is_in_flight(
     on_disk: shardkv.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without this, a thread that polls a key makes each put of another thread take 10 to 20 ms."""
+    """Without this, a thread that polls a key makes each call of another thread take 10 ms."""
     yields = []
-    monkeypatch.setattr(on_disk._calling_thread(), "_yield_gil", partial(yields.append, 0))
-    on_disk.get("k")
-    assert yields == []
+    monkeypatch.setattr(loop_thread, "time", SimpleNamespace(sleep=yields.append))
 
-    with ThreadPoolExecutor(1) as thread, stalled_fsync() as begun:
-        thread.submit(on_disk.put, "k", "new")
-        begun.wait()
-        on_disk.get("k")
-    assert yields == [0]
+    def count_yields() -> int:
+        yields.clear()
+        for _ in range(10 * GETS_PER_YIELD):
+            on_disk.get("k")
+        return len(yields)
+
+    def wait_beside_gets(_: LoopResult[None]) -> None:
+        monkeypatch.setattr(LoopResult, "result", result)
+        assert 5 <= count_yields() <= 10
+
+    assert count_yields() == 0
+    result = LoopResult.result
+    monkeypatch.setattr(LoopResult, "result", wait_beside_gets)
+    on_disk._on_loop(asyncio.sleep, 0)
+    assert yields and count_yields() == 0
 
 
 # Closing, interrupts and failures
@@ -329,42 +339,6 @@ def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
         tracebacks.append(raised)
         assert get() == b"old"
     on_disk.close()  # This would hang if a stack frame in `tracebacks` still counted as a reader.
-
-
-CLOSED_UNDER_READERS = """
-import shardkv, sys, threading
-with shardkv.open(sys.argv[1], shards=1) as kv:
-    kv.put_many({f"{n}": bytes(100_000) for n in range(100)})
-    kv.compact()
-
-def read(kv, started):
-    try:
-        for n in range(10**9):
-            assert kv.get(f"{n % 100}") == bytes(100_000)
-            if n == 20:
-                started.wait()
-    except (shardkv.Closed, shardkv.Unavailable):
-        print(end=".")
-
-for _ in range(10):
-    kv, started = shardkv.open(sys.argv[1]), threading.Barrier(5)
-    threads = [threading.Thread(target=read, args=(kv, started)) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    started.wait()
-    kv.close()
-    for thread in threads:
-        thread.join()
-"""
-
-
-@pytest.mark.slow
-def test_closing_under_reading_threads_does_not_crash(tmp_path: Path) -> None:
-    program = [sys.executable, "-c", CLOSED_UNDER_READERS, str(tmp_path)]
-
-    done = subprocess.run(program, capture_output=True, text=True, check=False, timeout=60)
-
-    assert (done.returncode, done.stdout, done.stderr) == (0, "." * 40, "")
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
