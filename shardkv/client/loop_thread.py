@@ -32,6 +32,10 @@ Client = TypeVar("Client")
 
 CLOSE_SECONDS: Final = 10.0
 """How long `close` waits for the loop's thread to exit."""
+SIGNAL_CHECK_SECONDS: Final = 0.1
+"""How often a caller of an embedded store wakes up to run signal handlers. Its loop often preempts
+it between releasing the GIL and going to sleep, and a signal that arrives then does not wake it.
+"""
 
 Tasks = WeakSet["asyncio.Task[Any]"]
 _store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
@@ -77,10 +81,11 @@ class LoopResult(Generic[T]):
         self._is_done = True
         self._awaited.release()
 
-    def wait(self, seconds: float = -1) -> None:
-        """Wait for the result, for at most `seconds` unless that is negative."""
+    def wait(self, seconds: float = -1) -> bool:
+        """Wait for at most `seconds`, unless that is negative. Return whether the work is done."""
         if not self._is_done:
             self._awaited.acquire(timeout=seconds)
+        return self._is_done
 
     def result(self, seconds: float = -1) -> T:
         """Return the work's result, or raise its exception.
@@ -89,8 +94,7 @@ class LoopResult(Generic[T]):
             Closed: The work was cancelled.
             TimeoutError: The work did not finish within `seconds`.
         """
-        self.wait(seconds)
-        if not self._is_done:
+        if not self.wait(seconds):
             raise TimeoutError
         assert self._task is not None
         if self._task.cancelled():
@@ -348,7 +352,7 @@ class RunningStore(Generic[Client]):
         self._waiting_threads: set[int] = set()
         self._entered = False
         self._tasks: Tasks = WeakSet()
-        self._is_client = is_client
+        self._is_client, self._is_embedded = is_client, is_embedded
         if not is_client and green_threads.is_monkey_patched():
             raise InvalidArgument(
                 "cannot open an embedded store in a process that gevent or eventlet has "
@@ -453,6 +457,8 @@ class RunningStore(Generic[Client]):
     def _wait_for(self, result: LoopResult[T]) -> T:
         try:
             self._waiting_threads.add(threading.get_ident())
+            while self._is_embedded and not result.wait(SIGNAL_CHECK_SECONDS):
+                pass
             return result.result()
         except BaseException:
             result.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.

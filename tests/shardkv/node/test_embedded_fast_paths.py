@@ -3,6 +3,7 @@
 Races are forced with trace functions, which run one side between any two lines of the other.
 """
 
+import _thread
 import asyncio
 import gc
 import os
@@ -339,6 +340,22 @@ def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
         tracebacks.append(raised)
         assert get() == b"old"
     on_disk.close()  # This would hang if a stack frame in `tracebacks` still counted as a reader.
+
+
+def test_a_signal_that_did_not_wake_the_caller_still_interrupts_it(on_disk: shardkv.Store) -> None:
+    """That happens to a signal that arrives after a thread has released the GIL, and before it
+    sleeps. `interrupt_main` has the same effect at any time."""
+    finished = []
+
+    async def long_call() -> None:
+        await asyncio.sleep(0.02)
+        _thread.interrupt_main()
+        await asyncio.sleep(10)
+        finished.append(True)
+
+    with pytest.raises(KeyboardInterrupt):
+        on_disk._on_loop(long_call)
+    assert not finished
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
