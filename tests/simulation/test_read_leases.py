@@ -88,6 +88,8 @@ REVIEWED_READS = {
     "node/auth/authorized_store.py": 1, "cli/bench.py": 1, "cli/demo.py": 2,
     "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
     "client/recipes/cache.py": 1, "client/bulk.py": 2,
+    # An embedded store has one voter, so no get depends on a lease.
+    "node/embedded_client.py": 2,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 1, "client/siblings.py": 1,
     # Gets in a session or with others in their frame, and a probe that ignores the value.

@@ -4,9 +4,9 @@ As in google/leveldb#251, the file has the expected length, but pages of its las
 """
 
 import asyncio
-import os
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -17,7 +17,14 @@ from raft.errors import DataUnusable
 from tests.support.storage import rows_in
 
 PAGE_BYTES = 4096
-SMALL = [(b"key %d" % n, os.urandom(100)) for n in range(5)]
+
+
+def noise(size: int) -> bytes:
+    """Return arbitrary bytes without zeros, which `size_of_log` would take for free space."""
+    return Random(size).randbytes(size).replace(b"\0", b"\1")
+
+
+SMALL = [(b"key %d" % n, noise(100)) for n in range(5)]
 
 
 def size_of_log(path: Path) -> int:
@@ -34,7 +41,7 @@ def life(path: Path, last: int) -> tuple[Path, int]:
         for row in SMALL:
             await disk.sync([row])
         before = size_of_log(path)
-        await disk.sync([(b"last", os.urandom(last))])
+        await disk.sync([(b"last", noise(last))])
         await disk.close()
         return before
 
@@ -119,7 +126,7 @@ def test_hole_before_intact_record_is_not_a_torn_tail(tmp_path: Path) -> None:
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path, LOG_OPTIONS)
-        await disk.sync([(b"a", os.urandom(50_000))])
+        await disk.sync([(b"a", noise(50_000))])
         await disk.sync([(b"b", b"1")])
         await disk.close()
 

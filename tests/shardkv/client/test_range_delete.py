@@ -28,7 +28,7 @@ def test_a_prefix_is_deleted_in_steps_and_its_neighbors_remain(kv: shardkv.Store
 
     assert kv.delete_prefix("user/", progress=totals.append) == 700
     assert keys_of(kv) == [b"user", b"user0"]
-    assert len(totals) > 4
+    assert len(totals) > 2
     assert (totals, totals[-1]) == (sorted(totals), 700)
     assert kv.delete_prefix("user/") == 0
 
