@@ -7,6 +7,7 @@ from typing import Any, Final
 from shardkv.protocol.commands import Batch, Commit, Mutation, Prepare
 from shardkv.protocol.kv import Proposal, decode_frame
 from shardkv.server.authorization import FRAME_METHODS
+from shardkv.statemachine.transactions import are_puts
 from tests.robustness.steps import StallPoint
 
 SETTLE_SECONDS: Final = 0.01
@@ -89,7 +90,10 @@ def _has_command(method: str, body: bytes, kind: str) -> bool:
 def _kind(command: object) -> str:
     if isinstance(command, Commit):  # A single write with a TTL is sent as a transaction.
         size = sum(len(part.checks) + len(part.writes) for part in command.parts)
-        return "write" if size == 1 else "commit"
+        is_chunk = not command.participants and all(  # So are the puts of `put_many`.
+            not part.checks and are_puts(part.writes) for part in command.parts
+        )
+        return "write" if size == 1 or is_chunk else "commit"
     return {Mutation: "write", Batch: "write", Prepare: "commit"}.get(type(command), "")
 
 
