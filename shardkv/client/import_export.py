@@ -16,7 +16,6 @@ from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
 from raft import file_checks
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.engine.operation import consume_exception
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes.files import Files
@@ -47,9 +46,6 @@ from shardkv.util.text import quoted, shown
 
 BATCH_ROWS: Final = 1_024
 BATCH_BYTES: Final = 8 * MIB
-ROWS_PER_ITERATION: Final = 50
-"""An export yields this often, because its next request takes several loop iterations to send."""
-_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 _KEYWORDS: Final = {
     "--header": "header=True",
     "--no-header": "header=False",
@@ -201,33 +197,21 @@ async def with_ttls(
 
     A `KnownTtlRow` needs no request. The version of any other row is checked, because a key that
     expired after it was listed also has no TTL and would otherwise be exported as permanent.
-
-    The nodes read the next page while the caller formats this one.
     """
-    upcoming = asyncio.ensure_future(_next_page(store, rows))
-    try:
-        while (page := await upcoming) is not None:
-            upcoming = asyncio.ensure_future(_next_page(store, rows))
-            for begin in range(0, len(page), ROWS_PER_ITERATION):
-                await asyncio.sleep(0)
-                for row in page[begin : begin + ROWS_PER_ITERATION]:
-                    yield row
-    finally:
-        upcoming.cancel()
-        upcoming.add_done_callback(consume_exception)
-
-
-async def _next_page(
-    store: ExportSource, rows: AsyncIterator[ListEntry]
-) -> list[RowToExport] | None:
     page: list[ListEntry] = []
     size = 0
     async for row in rows:
+        if not page and isinstance(row, KnownTtlRow):
+            yield tuple.__new__(RowToExport, (row, row.ttl))  # Half the cost of the constructor.
+            continue
         page.append(row)
         size += len(row.value or b"")
         if len(page) == BATCH_ROWS or size >= BATCH_BYTES:
-            break
-    return await _current_rows(store, page) if page else None
+            for current in await _current_rows(store, page):
+                yield current
+            page, size = [], 0
+    for current in await _current_rows(store, page):
+        yield current
 
 
 async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[RowToExport]:
@@ -254,8 +238,7 @@ async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[
     rereads = (current(row) for row in page if not isinstance(row, KnownTtlRow))
     checked = iter(await gather_all(rereads))
     rows = [
-        _new(RowToExport, (row, row.ttl)) if isinstance(row, KnownTtlRow) else next(checked)
-        for row in page
+        RowToExport(row, row.ttl) if isinstance(row, KnownTtlRow) else next(checked) for row in page
     ]
     return [row for row in rows if row is not None]
 

@@ -2,8 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -20,7 +19,6 @@ from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.import_export import BATCH_ROWS, with_ttls
 from shardkv.client.recipes.files import PutHead
 from shardkv.client.txn.transaction import ChunkPending
 from shardkv.errors import (
@@ -40,7 +38,6 @@ from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.server.transfer_source import TransferSource
@@ -344,26 +341,6 @@ def test_ttls_and_sessions_apply_to_every_key(
             left = await writer.remaining(row["key"])
             assert left == (row["ttl"] and pytest.approx(row["ttl"], abs=5))
         assert (world.sent(Commit), world.sent(Mutation)) == (3, 0)
-
-    simulate(scenario)
-
-
-def test_an_export_requests_the_next_page_before_it_has_formatted_this_one() -> None:
-    async def scenario(world: World) -> None:
-        values = {b"%05d" % number: b"" for number in range(3 * BATCH_ROWS)}
-        await world.other.put_many(values)
-        listed: list[ListEntry] = []
-
-        async def listing() -> AsyncIterator[ListEntry]:
-            async for row in world.writer._internals.list_for_export(b""):
-                listed.append(row)
-                yield row
-
-        async with aclosing(with_ttls(world.writer, listing())) as rows:  # type: ignore[type-var]
-            await anext(rows)
-            await asyncio.sleep(1)
-            assert len(listed) == 2 * BATCH_ROWS, "exactly one page is read ahead"
-            assert [row.key async for row, _ in rows] == [*values][1:]
 
     simulate(scenario)
 
