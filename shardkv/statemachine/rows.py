@@ -239,9 +239,8 @@ def row_version(key: bytes, row: bytes) -> int:
 def row_versions(rows: list[tuple[bytes, bytes]]) -> tuple[int, ...]:
     """Return `row_version` of each key and row, with one call to unpack them all."""
     packed = b"".join([row[:ROW_OVERHEAD_BYTES] for _, row in rows])
-    if len(packed) < len(rows) * ROW_OVERHEAD_BYTES or set(packed[::ROW_OVERHEAD_BYTES]) - {
-        _FORMAT
-    }:
+    formats = set(packed[::ROW_OVERHEAD_BYTES])
+    if len(packed) < len(rows) * ROW_OVERHEAD_BYTES or formats - {_FORMAT}:
         return tuple([row_version(key, row) for key, row in rows])  # This raises `RowDamaged`.
     return Struct(">" + "xQ" * len(rows)).unpack(packed)
 
