@@ -1,6 +1,6 @@
 """Measure how long a prefix delete takes, and how it affects another client's latency.
 
-    python -m bench.range_delete [--keys 1000000] [--seconds 4] [--baseline VENV] [--no-etcd]
+    python -m bench.range_delete [--keys 1000000] [--seconds 3] [--baseline VENV] [--no-etcd]
 
 Each store has three nodes with fsync enabled, and the stores run one after another. One client
 alternates puts and gets on unrelated keys, first alone and then during the delete.
@@ -36,7 +36,7 @@ def measure(store: scans.Store, keys: int, seconds: float) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--seconds", type=float, default=4.0, help="length of each idle period")
+    parser.add_argument("--seconds", type=float, default=3.0, help="length of each idle period")
     scans.add_options(parser, "range-delete")
     options = parser.parse_args()
     builds, stores = scans.builds(options), {}

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 VALUE: Final = bytes(100)
@@ -20,6 +21,7 @@ PAUSE_SECONDS: Final = 0.002
 """The pause between two requests of `probe`."""
 ETCD_TRANSACTION_PUTS: Final = 128
 """etcd's default limit."""
+ETCD_TIMEOUTS_MAX: Final = 50
 
 
 class Shardkv:
@@ -64,13 +66,14 @@ class Etcd:
 
         options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
         self._kv = rpc_pb2_grpc.KVStub(grpc.insecure_channel(addresses[0], options))
-        self._messages = rpc_pb2
+        self._messages, self._error = rpc_pb2, grpc.RpcError
+        self._timeouts = 0
 
     def put(self, key: bytes) -> None:
-        self._kv.Put(self._messages.PutRequest(key=key, value=VALUE))
+        self._call(self._kv.Put, self._messages.PutRequest(key=key, value=VALUE))
 
     def get(self, key: bytes) -> None:
-        self._kv.Range(self._messages.RangeRequest(key=key))
+        self._call(self._kv.Range, self._messages.RangeRequest(key=key))
 
     def load(self, keys: Sequence[bytes]) -> None:
         puts = [{"request_put": {"key": key, "value": VALUE}} for key in keys]
@@ -79,15 +82,28 @@ class Etcd:
             for at in range(0, len(puts), ETCD_TRANSACTION_PUTS)
         ]
         with ThreadPoolExecutor(16) as threads:
-            list(threads.map(self._kv.Txn, requests))
+            list(threads.map(partial(self._call, self._kv.Txn), requests))
 
     def value_bytes(self, prefix: bytes) -> int:
         found = self._kv.Range(self._messages.RangeRequest(key=prefix, range_end=_end(prefix)))
         return sum(len(row.value) for row in found.kvs)
 
-    def delete(self, prefix: bytes) -> int:
+    def delete(self, prefix: bytes) -> int | None:
+        """Return the number of deleted keys, or None if an attempt that timed out deleted them."""
         request = self._messages.DeleteRangeRequest(key=prefix, range_end=_end(prefix))
-        return int(self._kv.DeleteRange(request).deleted)
+        before = self._timeouts
+        deleted = int(self._call(self._kv.DeleteRange, request).deleted)
+        return deleted if self._timeouts == before else None
+
+    def _call(self, method: Any, request: Any) -> Any:
+        """Retry after a timeout: etcd gives up after 7 s, which a large delete can exceed."""
+        while True:
+            try:
+                return method(request)
+            except self._error as error:
+                self._timeouts += 1
+                if "timed out" not in error.details() or self._timeouts > ETCD_TIMEOUTS_MAX:
+                    raise
 
 
 def _end(prefix: bytes) -> bytes:
@@ -114,7 +130,7 @@ def listings(client: Shardkv | Etcd, prefix: str, keys: int, seconds: float) -> 
 def delete(client: Shardkv | Etcd, prefix: str, keys: int) -> float:
     """Delete a prefix, and return the time in seconds."""
     begun = time.perf_counter()
-    if (deleted := client.delete(prefix.encode())) != keys:
+    if (deleted := client.delete(prefix.encode())) not in (keys, None):
         raise RuntimeError(f"deleted {deleted} keys instead of {keys}")
     return time.perf_counter() - begun
 
