@@ -102,7 +102,7 @@ class Etcd:
                 return method(request)
             except self._error as error:
                 self._timeouts += 1
-                if "timed out" not in error.details() or self._timeouts > ETCD_TIMEOUTS_MAX:
+                if "timed out" not in str(error) or self._timeouts > ETCD_TIMEOUTS_MAX:
                     raise
 
 
