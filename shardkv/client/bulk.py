@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
-from shardkv.client.engine.operation import Pending, consume_exception
+from shardkv.client.engine.operation import TICK_SECONDS, Pending, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
@@ -153,7 +153,8 @@ class Wave:
         return {shard: [*part] for shard, part in groupby(chunk, self._shards.__getitem__)}
 
     async def _send(self, chunk: list[int], deadline: float) -> None:
-        left, write_at = deadline - self._loop.time(), self._writes.__getitem__
+        left = max(deadline - self._loop.time(), TICK_SECONDS)  # A split may come at the deadline.
+        write_at = self._writes.__getitem__
         if len(chunk) == 1:
             _, key, value, _, ms = write_at(chunk[0])
             ttl = KEEP if ms == KEEP_TTL_MS else ms and ms / 1000

@@ -121,7 +121,7 @@ class EmbeddedCalls(CallingThread):
         write.send_count, write.in_flight = 1, True
         proposed = server.rsm.submit_frame((data,), (command,))
         proposed.add_done_callback(partial(_on_outcome, link, leader, write))
-        self._reads.served.append(Proposal(data, command))
+        self._reads.count((Proposal(data, command),))
         return True
 
 

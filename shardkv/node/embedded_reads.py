@@ -15,21 +15,20 @@ signal handler may call the store, close it or raise an exception at any point.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 from raft.disk.data_store import ReplicaData
 from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
-from shardkv.protocol.kv import Proposal
 from shardkv.server.group import GroupServer
-from shardkv.server.traffic_sampler import TrafficSampler
+from shardkv.server.traffic_sampler import Sampled, TrafficSampler
 from shardkv.statemachine.rows import RowDamaged
 from shardkv.types import Row
 
 SAMPLE_SECONDS: Final = 0.1
-"""The interval at which served operations are passed to the sampler, which is not thread-safe."""
+"""The interval at which served gets are passed to the sampler, which is not thread-safe."""
 
 
 class EmbeddedReads:
@@ -45,8 +44,8 @@ class EmbeddedReads:
         self.server, self._get, self._sampler = server, get, sampler
         self._prefix = rows_prefix(server.gid, cast(ReplicaData, server.replica.store).install)
         self._rows = cast(Reader, self)  # `StoreMachine.get` needs only `get`.
-        self.served: list[bytes | Proposal] = []
-        """The keys read and the writes made without a frame, until they are sampled."""
+        self.served: list[bytes] = []
+        """The keys that have been read, until they are sampled."""
         self._timer = asyncio.get_running_loop().call_later(SAMPLE_SECONDS, self.sample)
 
     def read(self, key: bytes) -> Row | None:
@@ -68,12 +67,17 @@ class EmbeddedReads:
         return self._get(self._prefix + row_key)
 
     def sample(self) -> None:
-        """Pass the served operations to the sampler, now and from now on."""
+        """Pass the served gets to the sampler, now and from now on."""
         self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(SAMPLE_SECONDS, self.sample)
         served, self.served = self.served, []
-        self._sampler.skip -= len(served)
-        self._sampler.sample(served, served, self.server.routing)
+        self.count(served)
+
+    def count(self, operations: Sequence[Sampled]) -> None:
+        """Pass operations that needed no frame to the sampler. Call this on the event loop."""
+        self._sampler.skip -= len(operations)
+        if self._sampler.skip < 0:
+            self._sampler.sample(operations, operations, self.server.routing)
 
     def close(self) -> None:
         self._timer.cancel()

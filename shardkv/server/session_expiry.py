@@ -78,8 +78,8 @@ class SessionExpiry:
         await LeaderExpiryState(self._server).expire_all()
 
     async def record_ages(self) -> None:
-        """Record the age of the shards before the store is closed."""
-        if self._leader_state is not None:
+        """Record the age of the shards before the store is closed, unless its disk has failed."""
+        if self._leader_state is not None and self._server.rsm.stop_reason is None:
             await self._leader_state.record_ages()
 
 

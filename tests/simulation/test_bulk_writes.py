@@ -19,6 +19,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.recipes.files import PutHead
 from shardkv.client.txn.transaction import ChunkPending
 from shardkv.errors import (
@@ -210,6 +211,39 @@ def test_a_locked_key_neither_delays_nor_fails_the_others() -> None:
         assert asyncio.get_running_loop().time() - began < 0.9, "the timeout does not restart"
         assert caught.value.__notes__ == ["put_many: 99 of 100 keys were written"]
         release()
+
+    simulate(scenario)
+
+
+def test_a_shard_without_free_sessions_fails_only_its_own_keys() -> None:
+    async def scenario(world: World) -> None:
+        full = ShardId(SHARDS - 1)
+        for gid in world.cluster.gids:
+            for machine in world.cluster.machines(gid):
+                machine.shards[full].sessions.sessions_max = 0
+
+        with pytest.raises(Unavailable, match="session"):
+            await world.writer.put_many(VALUES, timeout=1)
+
+        expected = {key for key in VALUES if shard_of(key) != full}
+        assert written(await world.other.get_many(VALUES)) == expected
+
+    simulate(scenario)
+
+
+def test_a_chunk_that_is_split_after_its_deadline_reports_no_negative_timeout() -> None:
+    async def scenario(world: World) -> None:
+        async def refuse_late(send: Send) -> bytes:
+            world.on_chunk = lambda send: send()
+            await asyncio.sleep(deadline + 0.001 - loop.time())  # Deadlines fire up to a tick late.
+            return kv.encode_reply(kv.Reply(kv.Status.ANSWERED, results=(LOCKED,)))
+
+        await world.writer.put_many(dict.fromkeys(VALUES, b"old"))
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(TICK_SECONDS - loop.time() % TICK_SECONDS + 0.001)
+        world.on_chunk, deadline = refuse_late, loop.time() + 0.5
+
+        assert len(await world.writer.put_many(VALUES, timeout=0.5)) == len(VALUES)
 
     simulate(scenario)
 

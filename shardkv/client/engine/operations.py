@@ -32,7 +32,7 @@ a short-lived lock costs almost nothing.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -550,6 +550,11 @@ class Operations:
         sessions = self._sessions[shard]
         self._drain_session_waiters(shard, sessions)
         sessions.cancel_unneeded_open()
+        for engine, writes in [*sessions.waiting.items()]:
+            engine._on_sessions_full(writes)
+
+    def _on_sessions_full(self, waiting: Iterable[Pending]) -> None:
+        """Handle writes whose shard cannot open a session. By default, they keep waiting."""
 
     # Handling responses
 

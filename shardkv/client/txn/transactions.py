@@ -13,7 +13,7 @@ Transactions use their own RPC methods and frames, which an older node rejects a
 operations are unaffected, because they have separate links and backoffs.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -215,6 +215,11 @@ class Transactions(Operations):
             # Defer the failure. This may be called while draining the writes that wait for a
             # session, and failing now would reenter that loop.
             self._loop.call_soon(self._fail, pending, _Replan())
+
+    def _on_sessions_full(self, waiting: Iterable[Pending]) -> None:
+        for pending in waiting:
+            if type(pending) is ChunkPending and len(pending.parts) > 1:
+                self._replan(pending)  # The keys of its other shards need not wait.
 
     def _is_known_cross_group(self, pending: TransactionPending) -> bool:
         """Return whether the keys are known to span groups, so that a single command is useless."""

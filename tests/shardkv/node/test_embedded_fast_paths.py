@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -401,7 +401,7 @@ def test_a_get_that_finds_a_damaged_table_closes_the_store(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     value = os.urandom(50_000)
-    with suppress(raft.errors.StorageFailed), shardkv.open(tmp_path, shards=1) as kv:
+    with shardkv.open(tmp_path, shards=1) as kv:
         kv.put("k", value)
         kv.compact()
         for table in tmp_path.glob("data/*.ldb"):
