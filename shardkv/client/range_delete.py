@@ -52,7 +52,7 @@ from shardkv.types import Answer, Code, Delete
 FIRST_STEP_KEYS: Final = 16
 CONCURRENT_SHARDS: Final = 16
 STEP_KEYS: Final = 512
-CONCURRENT_STEPS: Final = 2
+CONCURRENT_STEPS: Final = 1
 KEYS_PER_SECOND: Final = 70_000
 _NOT_ENABLED: Final = (
     f"range deletes need feature level {FORMAT}; upgrade every node to version 0.4.0 or later"
