@@ -441,11 +441,10 @@ class LevelDB:
         """
         if not ranges:
             return []
-        writes: list[Write] = []
+        layers: list[tuple[Batch, list[bytes]]] = []
         if not self._buffer.is_empty:
             start, stop = min(lo for lo, _ in ranges), max(hi for _, hi in ranges)
-            writes = self._buffer.writes_in(start, stop)
-        keys = [key for key, _ in writes]
+            layers = self._buffer.layers_in(start, stop)
         found, started = [], thread_time()
         try:
             raw = self._db.raw_iterator(verify_checksums=True, fill_cache=True)
@@ -453,11 +452,14 @@ class LevelDB:
                 for lo, hi in ranges:
                     if bytes_max <= 0:
                         break
-                    at = bisect_left(keys, lo) if writes else 0
-                    if at < len(keys) and keys[at] < hi:
-                        newer = writes[at : bisect_left(keys, hi)]
-                        rows = self._large.resolve_rows(rows_from(raw, lo, hi), self._fail)
-                        rows = merge_writes(rows, newer, reverse=False)
+                    rows = None
+                    for batch, keys in layers:  # A page reads only the first of their rows.
+                        if newer := keys[bisect_left(keys, lo) : bisect_left(keys, hi)]:
+                            rows = rows or self._large.resolve_rows(
+                                rows_from(raw, lo, hi), self._fail
+                            )
+                            rows = merge_writes(rows, batch.writes(newer), reverse=False)
+                    if rows is not None:
                         head = first_rows(rows, rows_max, bytes_max, skip)
                     else:
                         head = read_head(raw, lo, hi, rows_max, bytes_max, skip)

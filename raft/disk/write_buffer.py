@@ -17,7 +17,7 @@ encoding for the database happens on its writer thread.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, cast
 
@@ -56,17 +56,21 @@ class Batch:
         for key, value in self._rows.items():
             yield key, value if value is None or type(value) is bytes else materialize(value)
 
-    def writes_in(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
-        """Return the rows with `lo <= key < hi`, in no particular order."""
+    def keys_in(self, lo: bytes, hi: bytes) -> list[bytes]:
+        """Return the sorted keys with `lo <= key < hi`."""
         if self._keys is None:
             self._scans += 1
             if self._scans < SCANS_BEFORE_SORT:
-                return {
-                    key: materialize(value) for key, value in self._rows.items() if lo <= key < hi
-                }
+                keys = [key for key in self._rows if lo <= key < hi]
+                if 2 * len(keys) < len(self._rows):  # Otherwise, sorting all costs little more.
+                    return sorted(keys)
             self._keys = sorted(self._rows)
-        keys = self._keys[bisect_left(self._keys, lo) : bisect_left(self._keys, hi)]
-        return {key: materialize(self._rows[key]) for key in keys}
+        return self._keys[bisect_left(self._keys, lo) : bisect_left(self._keys, hi)]
+
+    def writes(self, keys: Iterable[bytes]) -> Iterator[Write]:
+        """Yield the rows of these keys, and encode each only when it is reached."""
+        for key in keys:
+            yield key, materialize(self._rows[key])
 
 
 class WriteBuffer:
@@ -122,6 +126,14 @@ class WriteBuffer:
         found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
         return [(key, found[key]) for key in sorted(found)]
 
+    def layers_in(self, lo: bytes, hi: bytes) -> list[tuple[Batch, list[bytes]]]:
+        """Return the batches with keys in a range, and those keys, from oldest to newest.
+
+        The buffered rows come last, so the result is valid only until the next `put`.
+        """
+        batches = [*reversed(self.batches), Batch(self._rows)]
+        return [(batch, keys) for batch in batches if (keys := batch.keys_in(lo, hi))]
+
     def freeze(self) -> Batch | None:
         """Freeze the buffered rows into a batch and return it, or None if there are none."""
         if not self._rows:
@@ -158,12 +170,12 @@ def writes_in_batches(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[by
     """Return the rows with `lo <= key < hi` in batches ordered newest first."""
     found: dict[bytes, bytes | None] = {}
     for batch in reversed(batches):
-        found.update(batch.writes_in(lo, hi))
+        found.update(batch.writes(batch.keys_in(lo, hi)))
     return found
 
 
 def merge_writes(
-    stored: Iterator[tuple[bytes, bytes]], writes: Sequence[Write], reverse: bool
+    stored: Iterator[tuple[bytes, bytes]], writes: Iterable[Write], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Merge stored rows with writes, both sorted the same way. Writes take precedence."""
     row = next(stored, None)

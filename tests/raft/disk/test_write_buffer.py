@@ -4,6 +4,13 @@ These tests cover the behavior that is not visible to a reader of the database. 
 covers the rest.
 """
 
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raft.disk.leveldb import DATA_OPTIONS, LevelDB
 from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer
 
 
@@ -62,3 +69,33 @@ def test_forget_drops_only_the_given_batch() -> None:
     assert buffer.writes_in(b"", b"z") == [(b"a", b"new")]
     buffer.drop_batch(second)
     assert buffer.get(b"a") is MISSING and buffer.batches == ()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_page_merges_all_pending_batches_and_encodes_only_its_own_rows(
+    tmp_path: Path, seed: int
+) -> None:
+    async def main() -> None:
+        rng, expected, lazy = Random(seed), {}, []
+        disk = LevelDB.create(tmp_path, DATA_OPTIONS)
+        for layer in range(4):
+            keys = [b"%d/%03d" % (rng.randrange(2), rng.randrange(500)) for _ in range(400)]
+            rows = {key: rng.choice([None, Late(b"layer %d" % layer)]) for key in keys}
+            expected |= {key: row and row.text for key, row in rows.items()}
+            disk.write([*rows.items()])
+            if layer == 0:
+                await disk.flush()
+            else:
+                lazy += filter(None, rows.values())
+                disk._buffer.freeze()  # The batch stays pending, as behind a busy writer thread.
+
+        heads = disk.heads([(b"0/", b"00"), (b"1/", b"10")], 5, 1 << 20)
+
+        live = sorted((key, value) for key, value in expected.items() if value)
+        first = [[row for row in live if row[0].startswith(b"%d" % n)][:5] for n in range(2)]
+        assert [[*head.rows] for head in heads] == first
+        assert sum(row.made for row in lazy) < len(lazy) / 5
+        disk._buffer.batches = ()  # The writer thread never got them.
+        await disk.close()
+
+    asyncio.run(main())
