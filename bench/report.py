@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 from bench.builds import ROOT
 from bench.measuring import RESULTS
-from bench.pages import features, headline, sizing
+from bench.pages import bulk, embedded, features, headline, listing, sizing
 from bench.pages.tables import Found, Section
 
 PAGE: Final = ROOT / "docs/performance.md"
@@ -50,7 +50,8 @@ Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` 
 
 To repeat another section, run its command with `.venv/bin/python`, and then
 `python -m bench.report`. Transactions, locks and watches include etcd if `golang-go` and
-`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`.
+`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`,
+and the embedded one needs `make dev`.
 """
 
 Results: TypeAlias = Mapping[str, Found]
@@ -70,7 +71,10 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "locks": ("bench.locks", features.locks),
     "watches": ("bench.watches", features.watches),
     "files": ("bench.files", features.files),
-    "range-delete": ("bench.range_delete", features.range_delete),
+    "bulk": ("bench.bulk", bulk.bulk),
+    "listing": ("bench.listing", listing.listing),
+    "range-delete": ("bench.range_delete", listing.range_delete),
+    "embedded": ("bench.embedded", embedded.embedded),
     "backup": ("bench.backup", features.backup),
     "gateway": ("bench.gateway", features.gateway),
     "redis-collections": ("bench.redis_collections", features.redis_collections),

@@ -182,15 +182,6 @@ def redis_collections(found: Found) -> Section:
     )
 
 
-def range_delete(found: Found) -> Section:
-    yield "## Prefix deletes\n"
-    yield (
-        f"`delete_prefix` removed {found['about']['options']['keys']:,} keys of 100 bytes in "
-        f"{found['seconds']:.0f} s. Meanwhile, the p99 latency of another client's puts and gets "
-        f"rose from {found['usual_p99_ms']:.1f} to {found['during_p99_ms']:.1f} ms.\n"
-    )
-
-
 def backup(found: Found) -> Section:
     yield "## Continuous backup\n"
     yield (
