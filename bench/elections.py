@@ -10,13 +10,14 @@ examples:
 
 import argparse
 import contextlib
+import multiprocessing
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import count
 from typing import Any, Final
 
@@ -120,7 +121,9 @@ def main(arguments: Sequence[str]) -> int:
     machine, found = about(vars(options)), {}
     try:
         for name in options.scenarios:
-            found[name] = SCENARIOS[name](options.seconds)
+            # A process's client thread stays in the network namespace in which it was started.
+            with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+                found[name] = process.submit(SCENARIOS[name], options.seconds).result()
             print(name, found[name], flush=True)
             save(options.out, options, about=machine, scenarios=found)
     except BenchmarkError as error:

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from bench import cluster, cpu_quota, report
+from bench import cluster, cpu_quota, elections, network, report
 from bench.__main__ import main
 from bench.builds import Build
 from bench.clients import ROWS
@@ -169,3 +169,21 @@ def test_the_protected_clusters_user_may_write_only_its_prefix(
 
     assert (inside.errors, outside.operations) == (0, 0)
     assert inside.operations > 0 and outside.errors > 0
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+@pytest.mark.skipif(not network.is_supported(), reason=f"needs {network.REQUIREMENTS}")
+def test_the_election_scenarios_run_in_different_networks_one_after_the_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(elections, "BUSY_PROCESSES_PER_CORE", 0)
+    monkeypatch.setattr(elections, "SETTLE_SECONDS", 0)
+    monkeypatch.setattr(elections, "PAUSE_INTERVAL_SECONDS", 1)
+
+    assert elections.main(["--seconds", "3", "--out", str(tmp_path / "found")]) == 0
+
+    found = json.loads((tmp_path / "found.json").read_text())["scenarios"]
+    assert {name: each["writes"] > 0 for name, each in found.items()} == dict.fromkeys(
+        elections.SCENARIOS, True
+    )
