@@ -155,5 +155,5 @@ def test_checker_detects_partial_transaction_in_backup(
     shortcut(monkeypatch)
 
     with pytest.raises(AssertionError, match="X7"):
-        for seed in range(6):
-            take_backups(seed, backups=20)
+        for seed in range(1, 7):  # Delays widen the gap between the groups' snapshots.
+            take_backups(seed, backups=20, faults=("delay",))

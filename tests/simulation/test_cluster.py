@@ -239,9 +239,12 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
         finally:
             held.serves = serves
 
-    original = StoreMachine._mutate
+    def admit_mutations(admission: ProposalFilter, command: object, **options: bool) -> object:
+        return None if isinstance(command, Mutation) else check(admission, command, **options)
+
+    original, check = StoreMachine._mutate, ProposalFilter.check
     monkeypatch.setattr(StoreMachine, "_mutate", served)
-    monkeypatch.setattr(ProposalFilter, "check", lambda door, command, *, has_disk_space=True: None)
+    monkeypatch.setattr(ProposalFilter, "check", admit_mutations)
 
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "loss", "isolate"))
 
