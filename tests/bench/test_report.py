@@ -94,7 +94,8 @@ def test_the_gateway_is_compared_with_each_client_including_the_nodes() -> None:
 
 
 def test_the_readme_table_also_shows_a_loss() -> None:
-    outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
+    stores = {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}
+    outages = {"about": {"version": "0.7.0"}, "stores": stores}
     results = {"clients": result(rounds(500), rounds(1000)), "failover": outages}
 
     text = report.readme(f"a\n{report.README_BEGIN}stale\n{report.README_END}b\n", results)
@@ -133,7 +134,8 @@ def test_the_loads_where_etcd_wins_are_named() -> None:
 
 
 def test_the_readme_gives_the_range_of_separate_runs() -> None:
-    outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
+    stores = {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}
+    outages = {"about": {"version": "0.7.0"}, "stores": stores}
     found = result(rounds(900, 900, 10), rounds(300, 300, 300))
     second = result(rounds(1200, p99_ms=5.0), rounds(600))
     found["rows"] += [row for row in second["rows"] if row["row"] in HEADLINE_ROWS]
