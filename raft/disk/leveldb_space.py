@@ -31,6 +31,8 @@ SPARE_BYTES: Final = 16 * MIB
 """Free space that a compaction leaves for the writes that arrive while it runs."""
 FLUSH_SPARE_BYTES: Final = 4 * MIB
 """The same for a flush, which is brief and ends by deleting the WAL file."""
+LIVE_ROWS_MAX: Final = 20_000
+"""A slowly scanned range with more live rows is left to `estimate`, which only samples them."""
 UNLINK_POLL_SECONDS: Final = 0.01
 SCAN_SECONDS: Final = 3e-5
 SEEK_SECONDS: Final = 1e-5
@@ -252,7 +254,8 @@ class DatabaseSpace:
                 lo, end = max(start, end), raw.key() if raw.valid() else KEYSPACE_END
                 if (size := self._size(lo, end)) > PIECE_BYTES:
                     continue  # `estimate` finds this much dead space, and cuts it into pieces
-                dead = size - self._stored(list(rows_from(raw, lo, end)))
+                live = first_rows(rows_from(raw, lo, end), LIVE_ROWS_MAX, 4 * MIB, 0)
+                dead = size - self._stored(live.rows) if live.is_complete else 0
                 if dead < size / 3 + parts.options.block_bytes:  # sizes count whole blocks
                     continue
                 joined = SizedRange((), end, 0, 0)
