@@ -166,7 +166,7 @@ def _outage_sentence(found: Found) -> str:
             subject = "it" if clauses else "the leader"
             clauses.append(f"in {ours:.2f} s (etcd: {theirs:.2f} s) if {subject} {title}")
     listed = " and ".join(filter(None, (", ".join(clauses[:-1]), clauses[-1])))
-    return f"At the median, and with shardkv {found['about']['version']}, writes resume {listed}.\n"
+    return f"With shardkv {found['about']['version']}, writes resume {listed} (medians).\n"
 
 
 def elections(found: Found) -> Section:

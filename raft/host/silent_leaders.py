@@ -31,7 +31,7 @@ async def report_unreachable_leaders(
     Args:
         replicas: A live view of this node's replicas.
         heard_at: The event loop time of the latest frame from each address, which the caller keeps
-            up to date. Addresses that have fallen silent are removed.
+            up to date. This function removes the entries of silent addresses.
     """
     loop = asyncio.get_running_loop()
     # An operator who lengthens the election timeout also wants longer network outages tolerated.

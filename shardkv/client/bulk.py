@@ -36,9 +36,9 @@ from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
 from shardkv.types import KEEP, Version
 
 CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
-"""Limit on what one bulk call has in flight, which leaves room for the client's other callers."""
+"""The bytes that one bulk call may have in flight, so that other callers are not rejected."""
 CHUNK_BYTES_MAX: Final = 60 * KIB
-"""About one full log entry, so that a chunk delays other clients no longer than puts do."""
+"""The size limit of a chunk, which is about that of a full log entry of single puts."""
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 

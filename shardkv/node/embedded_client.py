@@ -2,8 +2,8 @@
 
 Gets are served by `EmbeddedReads`. A blocking write goes through the request engine as usual, which
 numbers it and enforces its timeout, but its first attempt is proposed without a frame. The link
-receives the result as if it had sent that frame, so retries keep the write's sequence number, and
-it is applied at most once.
+receives the result as if it had sent that frame, so a retry reuses the sequence number, and the
+write is applied at most once.
 """
 
 import asyncio
