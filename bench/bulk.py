@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -33,6 +34,7 @@ VALUE_BYTES: Final = 100
 KEYS_PER_CALL: Final = 1000
 ROUNDS: Final = 5
 PROBES_PER_SECOND: Final = 50
+MEMORY_SAMPLE_SECONDS: Final = 0.1
 
 
 class Worker:
@@ -78,6 +80,19 @@ def timed(store: Cluster, client: Worker, operation: str, **fields: Any) -> dict
     return figures | {"node_cpu_seconds": sum(map(cpu_seconds, store.pids().values())) - before}
 
 
+def with_peak_memory(
+    store: Cluster, client: Worker, operation: str, **fields: Any
+) -> dict[str, float]:
+    """Return the figures of `timed`, and the most memory that any node used meanwhile."""
+    pids, peak = [*store.pids().values()], 0.0
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(timed, store, client, operation, **fields)
+        while not running.done():
+            wait([running], MEMORY_SAMPLE_SECONDS)
+            peak = max(peak, *map(memory_megabytes, pids))
+    return running.result() | {"node_memory_mb": peak}
+
+
 def stop_probe(bystander: Worker) -> dict[str, float]:
     took = bystander.ask("stop")["took_ms"]
     return {"probes": len(took), "p50_ms": quantile(took, 0.5), "p99_ms": quantile(took, 0.99)}
@@ -101,9 +116,10 @@ def measure(store: Cluster, rows: Path, options: argparse.Namespace) -> dict[str
         exported = rows.with_name("exported.jsonl")
         for name, arguments in (("import", [str(rows)]), ("export", [str(exported), PREFIX])):
             bystander.ask("probe", interval=1 / PROBES_PER_SECOND)
-            figures = timed(store, client, f"{name}_file", keys=options.keys, arguments=arguments)
-            memory = max(map(memory_megabytes, store.pids().values()))
-            found[name] = figures | stop_probe(bystander) | {"node_memory_mb": memory}
+            figures = with_peak_memory(
+                store, client, f"{name}_file", keys=options.keys, arguments=arguments
+            )
+            found[name] = figures | stop_probe(bystander)
         exported.unlink()
     return found
 

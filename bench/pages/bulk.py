@@ -39,4 +39,8 @@ def bulk(found: Found) -> Section:
         ]
         for period in ("idle", "import", "export")
     ]
+    peaks = (
+        max(s[name]["node_memory_mb"] for name in ("import", "export")) for s in stores.values()
+    )
+    rows.append(["A node's peak memory", *(f"{peak:.0f} MB" for peak in peaks)])
     yield table(("Operation", *(names[name] for name in stores)), rows)

@@ -18,6 +18,7 @@ from raft import file_checks
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
+from shardkv.client.import_pacing import ImportPacer
 from shardkv.client.recipes.files import Files
 from shardkv.client.row_import import ImportStore, RowImporter
 from shardkv.client.stores import ExportSource
@@ -101,18 +102,20 @@ class Importer:
     ) -> None:
         self._store, self._writer, self._advance = store, writer, advance
         self._batch: Sequence[Record] = ()
+        self._pacer, self._pause = ImportPacer(), 0.0
         self.rows = self.size = 0
 
     async def write(self, records: Iterable[Record]) -> None:
         """Write the rows. After an error, `progress` describes the state of the store."""
-        rest = iter(records)
+        rest, clock = iter(records), asyncio.get_running_loop().time
         while batch := await asyncio.to_thread(_next_batch, rest):
-            self._batch = batch
+            await asyncio.sleep(self._pause)
+            self._batch, started = batch, clock()
             omitted = await self._writer.put_all({record.key: record for record in batch}.values())
-            self._batch = ()
+            self._batch, size = (), sum([len(record.value) for record in batch])
+            self._pause = self._pacer.pause_after(clock() - started, len(batch), size)
             self.rows += len(batch)
-            self.size += sum([len(record.value) for record in batch])
-            self.size -= sum([len(record.value) for record in omitted])
+            self.size += size - sum([len(record.value) for record in omitted])
             self._advance(len(batch))
 
     async def write_export(self, rows: native.ExportRows) -> None:

@@ -45,7 +45,7 @@ _TIMER_SLACK_SECONDS: Final = 0.005
 _PROBE: Final = encode(OpenSession(ShardId(SHARDS_MAX)))
 """A command for a shard that no cluster has.
 
-In every version, a follower responds with `NOT_LEADER`, and a leader rejects the command without
+A follower responds with `NOT_LEADER`, and a leader rejects the command without
 logging it. Any user who may read a key may send it.
 """
 
