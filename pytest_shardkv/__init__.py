@@ -6,11 +6,15 @@ therefore outside the `shardkv` package, and imports that package only when a fi
 
 from __future__ import annotations
 
-import datetime
+import dis
 import inspect
 import os
+import sys
+import sysconfig
 from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
+from traceback import walk_stack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,6 +26,56 @@ if TYPE_CHECKING:
 
 _PACKAGES = ("labrpc", "raft", "shardctrler", "shardkv", "simulator")
 _MARKER = "shardkv_sim(seeds=100, cluster=False, timeout=600)"
+NO_FAULTS = "shardkv_sim injected no fault"
+"""The name of a user property that such a test's report has."""
+_is_preparing = False
+
+
+def is_preparing_tests() -> bool:
+    """Return whether `shardkv.connect`, which calls this, should connect at the first call.
+
+    That is so while pytest collects tests or sets up a simulated one, so that an application can be
+    imported without a cluster. A caller in a `try` or `with` block may be probing for a cluster, to
+    skip its tests, so it connects at once.
+    """
+    if not _is_preparing:
+        return False
+    libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+    for frame, _ in walk_stack(sys._getframe(1)):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "_pytest":
+            break
+        if package != "shardkv" and not frame.f_code.co_filename.startswith(
+            (*libraries, "<frozen")
+        ):
+            handlers = vars(dis.Bytecode(frame.f_code))["exception_entries"]
+            if any(entry.start <= frame.f_lasti < entry.end for entry in handlers):
+                return False
+    return True
+
+
+def _set_preparing(is_preparing: bool) -> None:
+    global _is_preparing
+    _is_preparing = is_preparing
+
+
+def pytest_collection_finish() -> None:
+    _set_preparing(False)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    _set_preparing("shardkv_sim" in getattr(item, "fixturenames", ()))
+
+
+def pytest_runtest_logreport() -> None:
+    _set_preparing(False)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    for report in terminalreporter.stats.get("passed", ()):
+        if advice := dict(report.user_properties).get(NO_FAULTS):
+            terminalreporter.write_line(f"{report.nodeid}: {NO_FAULTS}; {advice}", yellow=True)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -36,6 +90,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"--shardkv-seeds must be at least 1, got {count}")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Keep pytest from rewriting the assertions in shardkv's own packages.
 
@@ -46,6 +101,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     The marker in each package's docstring covers only that module. It prevents pytest's warning
     about a package that was imported before pytest started.
     """
+    _set_preparing(True)
     marked: set[str] = getattr(early_config.pluginmanager.rewrite_hook, "_must_rewrite", set())
     marked -= {name for name in marked if name.partition(".")[0] in _PACKAGES}
 
@@ -77,6 +133,13 @@ def shardkv_cluster(
         yield cluster
 
 
+@pytest.fixture(autouse=True)
+def _shardkv_sim_first(request: pytest.FixtureRequest) -> None:
+    """Start a simulation before the test's other fixtures, which might call a real cluster."""
+    if "shardkv_sim" in request.fixturenames:
+        request.getfixturevalue("shardkv_sim")
+
+
 @pytest.fixture
 def shardkv_sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     """A simulated shardkv cluster, which runs the test once per seed, with different faults.
@@ -85,10 +148,9 @@ def shardkv_sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     setup and assertions, and `eventually(check)` retries an assertion in simulated time.
     """
     _require_server("shardkv_sim")
-    if type(datetime.datetime) is not type:
-        pytest.fail(
-            "shardkv_sim has its own clock; do not combine it with freezegun", pytrace=False
-        )
+    found = import_module("simulator").__file__ or ""
+    if not Path(found).with_name("applications").joinpath("simulation.py").is_file():
+        pytest.fail(f"{found} hides shardkv's `simulator` package; rename it", pytrace=False)
     from pytest_shardkv.simulation import for_each_seed
     from simulator.applications.patches import patched
     from simulator.applications.simulation import Simulation

@@ -1,6 +1,7 @@
 """Runs a test that uses the `shardkv_sim` fixture once per seed, and reports the first failure."""
 
 import math
+import os
 import shlex
 from collections.abc import Callable
 from functools import partial, wraps
@@ -10,6 +11,7 @@ from typing import Any, Final
 
 import pytest
 
+from pytest_shardkv import NO_FAULTS
 from simulator.applications.calls import LIBRARY
 from simulator.applications.faults import Plan
 from simulator.applications.search import find_failure
@@ -19,6 +21,10 @@ LINES_MAX: Final = 30
 NOT_REPEATABLE: Final = (
     "The failure does not repeat with the same seed. Does the test keep state in a fixture or a "
     "global variable?"
+)
+NO_FAULTS_ADVICE: Final = (
+    "pass the code to shardkv_sim.run, and let it use its argument or its own client instead of "
+    "shardkv_sim.kv"
 )
 OUTCOMES: Final = (
     pytest.skip.Exception,
@@ -50,12 +56,15 @@ def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> 
         if found is not None:
             seed, (error, trace, faults), repeats = found
             assert error is not None
-            name = shlex.quote(config.cwd_relative_nodeid(item.nodeid))
+            path = os.path.relpath(item.path, config.invocation_params.dir)
+            name = shlex.quote(f"{path}::{item.nodeid.partition('::')[2]}")
             replay = f"Replay: pytest {name} --shardkv-seed {seed}" if repeats else NOT_REPEATABLE
             title = f"Seed {seed} failed with {len(faults)} fault{'s' * (len(faults) != 1)}:"
             lines = trace.lines(math.inf if config.option.verbose > 1 else LINES_MAX - 2)
             error.add_note("\n".join([title, *lines, replay]))
             raise error.with_traceback(_without_library(error.__traceback__))
+        if not simulation.has_injected_faults:
+            item.user_properties.append((NO_FAULTS, NO_FAULTS_ADVICE))
 
     return run
 
@@ -76,6 +85,6 @@ def _without_library(entry: TracebackType | None) -> TracebackType | None:
         return None
     rest = _without_library(entry.tb_next)
     package = entry.tb_frame.f_globals.get("__name__", "").partition(".")[0]
-    if package in (*LIBRARY, "contextlib"):
+    if package in (*LIBRARY, "asyncio", "contextlib", "threading"):
         return rest
     return TracebackType(rest, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)

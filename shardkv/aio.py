@@ -187,7 +187,7 @@ def _check_default_timeout(timeout: object) -> float:
     return min(positive_seconds(timeout), TIMEOUT_SECONDS_MAX)
 
 
-def _parse_endpoints(endpoints: object) -> list[str]:
+def parse_endpoints(endpoints: object) -> list[str]:
     """Parse `endpoints` into a list of unique addresses."""
     items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     given = list(items) if isinstance(items, Iterable) else [items]
@@ -197,6 +197,11 @@ def _parse_endpoints(endpoints: object) -> list[str]:
     addresses = list(dict.fromkeys(filter(None, texts)))
     if not addresses:
         raise InvalidArgument("endpoints must contain at least one HOST:PORT")
+    for address in addresses:
+        try:
+            load("shardkv.settings.values").address(address)
+        except ValueError as error:
+            raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
     return addresses
 
 
@@ -282,20 +287,15 @@ async def connected(
         login: The client's credentials, or None to read them from the environment.
         sender: The name that the client sends in handshakes.
     """
-    addresses = _parse_endpoints(endpoints)
+    addresses = parse_endpoints(endpoints)
     timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store needs none of these.
         from labrpc.address_book import AddressBook
         from labrpc.grpc.transport import GrpcTransport
         from shardkv.client import credentials
         from shardkv.client.discovery import find_cluster
-        from shardkv.settings import env, values
+        from shardkv.settings import env
 
-    for address in addresses:
-        try:
-            values.address(address)
-        except ValueError as error:
-            raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
     client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:

@@ -121,7 +121,8 @@ def blocking_iterator(
         wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> Iterator[T]:
         rows: AsyncIterator[T] = getattr(wrapper._wrapped, name)(*arguments, **kwargs)
-        while chunk := wrapper._on_loop(_next_rows, rows):
+        on_loop = wrapper._on_loop  # The listing stays with the client that started it.
+        while chunk := on_loop(_next_rows, rows):
             yield from chunk
             if len(chunk) < ROWS_PER_FETCH:  # This saves a round trip just to see the end.
                 return

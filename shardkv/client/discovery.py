@@ -1,6 +1,7 @@
 """Cluster discovery: find out which cluster the endpoints belong to, before any other request."""
 
 import asyncio
+import os
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +10,8 @@ from labrpc.grpc.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
-from shardkv.errors import ShardKVError, no_node_reachable_error
+from shardkv.client.simulation_hooks import CHILD_VARIABLE
+from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
 
 GRACE_SECONDS: Final = 0.5
 """How long to wait after the first response for other endpoints to contradict it.
@@ -51,6 +53,11 @@ async def find_cluster(
         Unavailable: No address responded in time. The message gives the reason for each.
         ClusterMismatch: Two addresses belong to different clusters.
     """
+    if CHILD_VARIABLE in os.environ:
+        raise InvalidArgument(
+            f"a child process of a shardkv_sim test ({CHILD_VARIABLE} is set) must not connect to "
+            "a real cluster; pass its function to shardkv_sim.run instead"
+        )
     loop = asyncio.get_running_loop()
     until, full_until = loop.time() + timeout, loop.time() + FULL_PORT_SECONDS
     found: dict[str, ClusterInfo] = {}

@@ -22,6 +22,7 @@ from weakref import WeakSet
 from labrpc import clock
 from labrpc.grpc import green_threads
 from raft.host.background import cancel_and_wait
+from shardkv.client import simulation_hooks
 from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
@@ -376,6 +377,8 @@ class RunningStore(Generic[Client]):
             Closed: The store is closed.
             Forked: The store was opened by another process.
         """
+        if simulation_hooks.simulator is not None:
+            simulation_hooks.simulator.check_call(is_client=self._is_client)
         # Work submitted to a closed loop never runs, and its caller would wait forever. The check
         # for a closed store and the submission therefore happen under one lock.
         if os.getpid() != self.process:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import shardkv
 from shardkv import aio
-from simulator.applications.processes import CURRENT, Process
+from simulator.applications.processes import Process, find_process
 from simulator.applications.trace import Event
 
 _NAMES: Final = {
@@ -44,7 +44,7 @@ def wrappers() -> Iterator[tuple[type, str, object]]:
     for cls in CLASSES:
         for name, method in inspect.getmembers_static(cls, inspect.isfunction):
             is_public = name in FORMS or not name.startswith("_")
-            if is_public and method.__module__.startswith("shardkv"):
+            if is_public and method.__module__.startswith(("shardkv", "simulator")):
                 yield cls, name, _recorded(method, name, CLASSES[cls])
 
 
@@ -52,8 +52,8 @@ def caller(frame: FrameType | None) -> str:
     """Return the file and line that made a call, or "" if shardkv itself made it."""
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package in LIBRARY:
-            break
+        if package in LIBRARY:  # A thread's function may be a client's method, as in `to_thread`.
+            return "a thread" if frame.f_code.co_qualname == "SimulatedThread._main" else ""
         if package not in sys.stdlib_module_names:
             return f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
         frame = frame.f_back
@@ -69,11 +69,9 @@ def show(value: object) -> str:
 def _recorded(method: Callable[..., Any], name: str, fixed_label: str) -> Callable[..., Any]:
     @wraps(method)
     def call(target: object, /, *arguments: Any, **kwargs: Any) -> Any:
-        process = CURRENT.get()
+        process = find_process()
         if process is None or not (where := caller(sys._getframe(1))):
             return method(target, *arguments, **kwargs)
-        if type(target) is shardkv.Store:
-            process.escape("a real store", "use the process's argument or shardkv.connect()")
         trace, process.where = process.world.trace, where
         label = fixed_label or trace.labels.get(id(target), type(target).__name__)
         values = [*map(show, arguments), *(f"{key}={show(one)}" for key, one in kwargs.items())]

@@ -1,76 +1,119 @@
-"""The real clients, connected to the simulated network."""
+"""The real clients, connected to the simulated network, and the guard against real stores.
 
-import os
+Each process has its own connection for each client, as after a fork. Processes may therefore share
+a client, for example in a global variable.
+"""
+
+import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
+from labrpc.sim.loop import VirtualLoop
+from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv import aio, sync
+from shardkv import sync
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.client.engine.arguments import positive_seconds
+from shardkv.client.loop_thread import LoopThread
 from shardkv.errors import Closed
-from simulator.applications.processes import CURRENT, Process, current_process
+from simulator.applications.processes import NotSimulated, Process, current_process, find_process
+from simulator.applications.threads import ThreadLoop
 
 T = TypeVar("T")
+
+REAL_STORE_ADVICE: Final = (
+    "use the process's argument or shardkv.connect(), and open asyncio clients, locks, leases, "
+    "watches, listings and files inside the test"
+)
+
+
+def _new_clerk(process: Process, transport: Any, timeout: float) -> Clerk:
+    rng = Random(process.world.urandom(16))
+    controller = ControllerClient(transport, process.world.cluster.controllers, rng)
+    nodes = lambda: controller.endpoints  # noqa: E731
+    clerk = Clerk(transport, controller, rng=rng, timeout=timeout, nodes=nodes)
+
+    async def close() -> None:
+        await clerk._internals.stop()
+        await controller.close()
+
+    clerk._internals.set_close_callback(close)
+    return clerk
+
+
+class _LoopTransport:
+    """Passes the calls of an asyncio client from the application's loop to the simulator's."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+
+    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
+        async def send() -> None:
+            try:
+                outcome = partial(reply.set_result, await call(to, method, body, timeout=timeout))
+            except Exception as error:
+                outcome = partial(reply.set_exception, error)
+            if not reply.done() and not reply.get_loop().is_closed():
+                outcome()
+
+        call = self._process.transport.call
+        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._process.spawn(send())
+        return await reply
+
+
+class _SharedClerk(Clerk):
+    """An asyncio client whose attributes are those of the current process's own client."""
+
+    def __init__(self, timeout: float) -> None:
+        vars(self).update(_seconds=timeout)
+
+    def _own_clerk(self) -> Clerk:
+        process, seconds = current_process(), self._seconds
+        return process.own(self, lambda: _new_clerk(process, _LoopTransport(process), seconds))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._own_clerk(), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._own_clerk(), name, value)
 
 
 @asynccontextmanager
 async def connected(timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Clerk]:
     """Open an asyncio client in the current process."""
-    process = current_process()
-    transport, rng = process.transport, Random(process.world.urandom(16))
-    controller = ControllerClient(transport, process.world.cluster.controllers, rng)
-    seconds = positive_seconds(timeout)
-    clerk = Clerk(
-        transport, controller, rng=rng, timeout=seconds, nodes=lambda: controller.endpoints
-    )
+    clerk = _SharedClerk(positive_seconds(timeout))
+    close = clerk._internals.close_callback
+    assert close is not None
     try:
         yield clerk
     finally:
-        await clerk._internals.stop()
-        await controller.close()
+        await close()
 
 
-class SimulatedStore(sync.Store):
-    """A blocking client. Each process that uses it gets its own connection, as after a fork.
+class Connection:
+    """Runs one process's calls of a blocking client on the simulator's loop (see `sync.Runner`)."""
 
-    Args:
-        owner: Returns the process whose connection a call uses.
-    """
+    process, is_closed = 0, False
 
-    def __init__(self, timeout: float, owner: Callable[[], Process] = current_process) -> None:
-        super().__init__(
-            partial(connected, timeout),
-            "simulated client",
-            runner=lambda opening: _Runner(opening, owner),
-        )
-
-
-class _Runner:
-    """Runs a blocking client's calls on the simulator's loop (see `sync.Runner`)."""
-
-    def __init__(
-        self,
-        opening: Callable[[], AbstractAsyncContextManager[Clerk]],
-        owner: Callable[[], Process],
-    ) -> None:
-        self._opening, self._owner, self.process = opening, owner, os.getpid()
-
-    @property
-    def is_closed(self) -> bool:
-        return CURRENT.get() is None or self._owner().clients.get(self, True) is None
+    def __init__(self, owner: Process, timeout: float) -> None:
+        self._owner, self._timeout = owner, timeout
+        self._clerk: Clerk | None = None
 
     @property
     def client(self) -> Clerk:
-        clients = self._owner().clients
-        if self not in clients:
-            clients[self] = self._wait(aio.Opening(self._opening()).__aenter__)
-        if clients[self] is None:
+        async def connect() -> Clerk:
+            owner = self._owner
+            self._clerk = self._clerk or _new_clerk(owner, owner.transport, self._timeout)
+            return self._clerk
+
+        if self.is_closed:
             raise Closed()
-        clerk: Clerk = clients[self]
+        clerk: Clerk = self._clerk or self._wait(connect)
         return clerk
 
     def run(self, work: Callable[..., Awaitable[T]], /, *arguments: Any, **kwargs: Any) -> T:
@@ -84,9 +127,75 @@ class _Runner:
 
     def close(self) -> None:
         if not self.is_closed:
-            clerk, self._owner().clients[self] = self.client, None
+            clerk, self.is_closed = self.client, True
             self._wait(clerk.close)
 
     def _wait(self, work: Callable[[], Any]) -> Any:
-        caller, owner = current_process(), self._owner()
+        caller, owner = current_process(), self._owner
+        if caller.world is not owner.world:
+            caller.escape("a watch, lock or file of an earlier seed", "open it inside the test")
         return caller.wait(work if caller is owner else lambda: owner.spawn(work()))
+
+
+class SimulatedStore(sync.Store):
+    """A blocking client that belongs to no real cluster.
+
+    Args:
+        owner: Returns the process whose connection a call uses.
+    """
+
+    def __init__(self, timeout: float, owner: Callable[[], Process] = current_process) -> None:
+        opening: Any = nullcontext
+        super().__init__(opening, "simulated client", is_client=True, lazy=True, timeout=timeout)
+        self._owner = owner
+
+    def _running_store(self) -> Connection:
+        return _connection(self._owner(), self)
+
+
+def _connection(process: Process, store: sync.Store) -> Connection:
+    return process.own(store, lambda: Connection(process, store._timeout))
+
+
+class Guard:
+    """Redirects blocking clients, and refuses all other calls (see `simulation_hooks.py`).
+
+    Attributes:
+        error: Set if a thread outside the simulation made a call.
+        has_started: Whether the test function was called. Fixtures may use embedded stores.
+    """
+
+    def __init__(self) -> None:
+        self.error: NotSimulated | None = None
+        self.has_started = False
+
+    def is_simulated(self) -> bool:
+        return find_process() is not None
+
+    def connection(self, store: sync.Store) -> Connection:
+        if (process := find_process()) is None:
+            self._refuse()
+        if store._running.is_closed:  # It was closed before the test.
+            raise Closed()
+        return _connection(process, store)
+
+    def check_call(self, *, is_client: bool) -> None:
+        if is_client or self.has_started:
+            self._refuse()
+
+    def check_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        # A blocking client's loop runs only what `check_call` has allowed, such as renewals.
+        is_checked = isinstance(threading.current_thread(), LoopThread)
+        if self.has_started and not is_checked and not isinstance(loop, VirtualLoop | ThreadLoop):
+            self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        if (process := find_process()) is not None:
+            process.escape("a real store", REAL_STORE_ADVICE)
+        if (thread := threading.current_thread()) is threading.main_thread():
+            current_process()  # It raises the error for a fixture.
+        self.error = NotSimulated(
+            f"the call of the thread {thread.name!r} cannot be simulated, because it was started "
+            "before the test; start the thread inside the test"
+        )
+        raise self.error

@@ -57,7 +57,7 @@ class Faults:
         kinds = PROCESS_FAULTS + NETWORK_FAULTS + (CLUSTER_FAULTS if admin else ())
         self._kinds = [kind for kind in kinds if rng.random() < 0.7 or kind == "paused"]
         self._active: dict[Process | None, asyncio.Task[None]] = {}  # None is the cluster
-        self.remaining = 0
+        self.remaining = self.requests = 0
         self.injected: Plan = {}
         self.seconds = 0.0  # their total duration
 
@@ -76,6 +76,7 @@ class Faults:
             if method.startswith("ctrl."):  # A fault here would only delay the first call.
                 return
             requests += 1
+            self.requests += bool(self.remaining)
             if requests <= REQUESTS_MAX:
                 self._consider(process, Point(process.name, steps, requests))
 
@@ -136,7 +137,7 @@ class Faults:
             for link in links:
                 network.cut(*link, retransmits="delayed" in kind)
             return reconnect
-        process.end() if kind == "crashes" else loop.pause(process.name)
+        process.end(is_crash=True) if kind == "crashes" else loop.pause(process.name)
         return resume
 
     async def _disturb_cluster(self, kind: str, seconds: float, rng: Random) -> None:

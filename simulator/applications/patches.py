@@ -1,47 +1,58 @@
-"""Makes time, randomness, waits and `connect` follow the simulation, and reports escapes from it.
+"""Makes time, randomness, waits and clients follow the simulation, and reports escapes from it.
 
 Outside the test function and its processes, the replacements call the original functions.
 """
 
+import _thread
 import asyncio
 import ctypes
 import gc
+import inspect
 import os
+import queue
 import random
 import signal
 import socket
+import sqlite3
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
-from datetime import UTC, datetime, tzinfo
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from multiprocessing.process import BaseProcess
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 from unittest.mock import patch
 
 from labrpc.sim.loop import VirtualLoop
-from shardkv import aio, sync
-from simulator.applications import calls
-from simulator.applications.clients import SimulatedStore, connected
-from simulator.applications.processes import CURRENT, Process
+from shardkv import Lock, aio
+from shardkv.client import simulation_hooks
+from shardkv.client.simulation_hooks import CHILD_VARIABLE
+from shardkv.node import embedded
+from simulator.applications import calls, clocks, threads, waits
+from simulator.applications.clients import REAL_STORE_ADVICE, Guard, connected
+from simulator.applications.clocks import Fake
+from simulator.applications.processes import Process, find_process, on_thread
+from simulator.applications.threads import ThreadLoop
 
-EPOCH: Final = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
-SLEEP_SECONDS_MIN: Final = 0.001
 ESCAPES: Final = {
-    ("a thread", "pass its function to shardkv_sim.start"): (
-        (threading.Thread, "start"), (ThreadPoolExecutor, "submit"),
-        (VirtualLoop, "run_in_executor"),
-    ),
-    ("a real socket or child process", "replace that service with a Python object"): (
+    ("a real socket", "replace that service with a Python object"): (
         (socket.socket, "connect"), (socket.socket, "connect_ex"), (socket.socket, "accept"),
-        (socket, "getaddrinfo"), (VirtualLoop, "create_connection"), (VirtualLoop, "create_server"),
-        (VirtualLoop, "subprocess_exec"), (VirtualLoop, "subprocess_shell"), (os, "fork"),
+        (socket, "getaddrinfo"), (ThreadLoop, "create_connection"), (ThreadLoop, "create_server"),
+        (ThreadLoop, "create_unix_connection"), (ThreadLoop, "add_reader"),
     ),
-    ("another event loop", "pass the async function to shardkv_sim.run"): (
-        (asyncio.events, "new_event_loop"), (asyncio, "new_event_loop"),
+    ("this kind of child process", "pass its function to shardkv_sim.run, or use subprocess.run"): (
+        (ThreadLoop, "subprocess_exec"), (ThreadLoop, "subprocess_shell"), (os, "fork"),
+        (BaseProcess, "start"),
+    ),
+    ("an event loop from outside the test", "use asyncio.run or asyncio.new_event_loop in it"): (
+        (asyncio.SelectorEventLoop, "run_until_complete"),
+        (asyncio.SelectorEventLoop, "run_forever"),
+        (asyncio.SelectorEventLoop, "create_task"),
+        (asyncio.SelectorEventLoop, "call_soon_threadsafe"),
     ),
 }  # fmt: skip
 
@@ -49,39 +60,82 @@ ESCAPES: Final = {
 @contextmanager
 def patched() -> Iterator[None]:
     with ExitStack() as stack:
+        stack.enter_context(patch.dict(os.environ, {CHILD_VARIABLE: "1"}))
         for owner, name, replacement in _replacements():
             stack.enter_context(patch.object(owner, name, replacement))
-        stack.callback(_replace_references, {id(fake): real for real, fake in _BUILTINS})
-        _replace_references({id(real): fake for real, fake in _BUILTINS})
-        for name, fake in (("now", _now), ("utcnow", _utcnow)):
-            stack.callback(_set_datetime_method, name, vars(datetime)[name])
-            _set_datetime_method(name, classmethod(_simulated(vars(datetime)[name], fake)))
+        # Like a builtin function, a bound method does not bind again as a class attribute.
+        pairs = [(real, MethodType(_dispatch, (real, fake))) for real, fake in _functions()]
+        stack.callback(_replace_references, {id(fake): real for real, fake in pairs})
+        _replace_references({id(real): fake for real, fake in pairs})
+        for cls, name, method in _builtin_methods():
+            stack.callback(_set_builtin_method, cls, name, vars(cls)[name])
+            _set_builtin_method(cls, name, method)
+        stack.callback(gc.collect, 1)  # An abandoned generator's `finally` may call a client.
         yield
 
 
 def _replacements() -> Iterator[tuple[object, str, object]]:
-    yield from calls.wrappers()
-    yield sync, "connected", lambda _, *, timeout, **__: SimulatedStore(timeout)
+    yield simulation_hooks, "simulator", Guard()
     yield aio, "connected", lambda _, timeout, *__, **___: connected(timeout)
-    yield threading.Condition, "wait", _simulated(threading.Condition.wait, _wait)
-    yield random.Random, "seed", _simulated(random.Random.seed, partial(_seed, random.Random.seed))
-    yield asyncio, "as_completed", _simulated(asyncio.as_completed, _as_completed)
-    yield asyncio, "all_tasks", _simulated(asyncio.all_tasks, _own_tasks)
-    yield (
-        signal,
-        "signal",
-        _simulated(signal.signal, lambda *_: signal.SIG_DFL),
-    )  # none is delivered
-    for name in ("add_signal_handler", "remove_signal_handler"):
-        yield VirtualLoop, name, lambda *_: True
+    for name in ("__enter__", "__exit__"):
+        yield Lock, name, _simulated(getattr(Lock, name), partial(_own_lock, getattr(Lock, name)))
+    yield from calls.wrappers()
+    for owner, name, fake in _methods():
+        yield owner, name, _simulated(getattr(owner, name), fake)
+    for cls in (threading.Thread, Future):
+        yield cls, "__init__", _simulated(cls.__init__, partial(_number, cls.__init__))
+        yield cls, "__hash__", lambda self: vars(self).get("_number") or object.__hash__(self)
     for (what, advice), places in ESCAPES.items():
         for owner, name in places:
-            escape = partial(_escape, what, advice)
-            yield owner, name, _simulated(getattr(owner, name), escape)
+            yield owner, name, _simulated(getattr(owner, name), partial(_escape, what, advice))
+
+
+def _methods() -> Iterator[tuple[object, str, Fake]]:
+    yield threading.Condition, "wait", waits.wait
+    yield threading.Thread, "start", threads.start
+    yield threading.Thread, "join", threads.join
+    yield ThreadPoolExecutor, "submit", threads.submit
+    yield ThreadPoolExecutor, "shutdown", threads.shutdown
+    yield VirtualLoop, "run_in_executor", threads.run_inline
+    yield asyncio, "as_completed", _as_completed
+    # Each process and seed has its own loop, but they may share an `asyncio.Lock` or `Queue`.
+    yield (
+        vars(asyncio.mixins)["_LoopBoundMixin"],
+        "_get_loop",
+        lambda *_: asyncio.get_running_loop(),
+    )
+    yield random.Random, "seed", partial(_seed, random.Random.seed)
+    yield embedded, "open_store", partial(_open_store, embedded.open_store)
+    yield signal, "signal", lambda *_: signal.SIG_DFL  # No signal is delivered.
+    for name in ("__init__", "wait", "communicate"):
+        yield subprocess.Popen, name, partial(_in_real_time, getattr(subprocess.Popen, name))
+
+
+def _functions() -> Iterator[tuple[object, Fake]]:
+    """Yield the functions that programs import by name, and their replacements."""
+    yield from ((getattr(time, name), fake) for name, fake in clocks.FUNCTIONS.items())
+    yield time.sleep, waits.sleep
+    yield os.urandom, lambda process, size: process.world.urandom(size)
+    yield sqlite3.connect, partial(_connect_sqlite, sqlite3.connect)
+    yield asyncio.new_event_loop, ThreadLoop
+    if uvloop := sys.modules.get("uvloop"):
+        yield uvloop.new_event_loop, ThreadLoop
+        yield uvloop.run, lambda _, main, **__: asyncio.run(main)
+
+
+def _builtin_methods() -> Iterator[tuple[type, str, object]]:
+    for cls, name, fake in clocks.CLASS_METHODS:
+        yield cls, name, classmethod(_simulated(vars(cls)[name], fake))
+    for cls in (_thread.LockType, vars(_thread)["RLock"]):
+        real = vars(cls)["acquire"]
+        for name in ("acquire", "__enter__"):
+            yield cls, name, _simulated(real, partial(waits.acquire, real))
+    for name, fake in (("get", waits.get), ("put", waits.put), ("put_nowait", waits.put)):
+        yield queue.SimpleQueue, name, _simulated(vars(queue.SimpleQueue)[name], fake)
 
 
 def _dispatch(choices: tuple[Any, Any], /, *arguments: Any, **kwargs: Any) -> Any:
-    process, (real, fake) = CURRENT.get(), choices
+    process, (real, fake) = find_process(), choices
     return real(*arguments, **kwargs) if process is None else fake(process, *arguments, **kwargs)
 
 
@@ -109,53 +163,39 @@ def _replace_references(new: dict[int, object]) -> None:
             one.cell_contents = new[id(held[0])]
 
 
-def _set_datetime_method(name: str, method: object) -> None:
-    """Modify the builtin class itself. A subclass would break pickling and exact type checks."""
-    gc.get_referents(vars(datetime))[0][name] = method
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))
+def _set_builtin_method(cls: type, name: str, method: object) -> None:
+    """Modify the builtin class itself. A subclass would miss existing objects, and break pickle."""
+    gc.get_referents(vars(cls))[0][name] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
 
 
-def _sleep(process: Process, seconds: float) -> None:
-    async def step() -> None:
-        await process.before_step()
-        await asyncio.sleep(max(seconds, SLEEP_SECONDS_MIN))
-
-    process.where = calls.caller(sys._getframe(2)) or process.where
-    process.wait(step)
+def _own_lock(real: Fake, process: Process, lock: Lock, *arguments: object) -> object:
+    own = process.own(lock, lambda: Lock(lock._new_lock, lock._get_caller, lazy=True))
+    return real(own, *arguments)
 
 
-def _wait(process: Process, condition: Any, timeout: float | None = None) -> bool:
-    """Implement `Condition.wait`, on which `Event`, `Queue` and `Semaphore` are built."""
-    notified = asyncio.Event()
-    waiter = SimpleNamespace(release=notified.set)
-
-    async def wait() -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout and max(timeout, 0) + SLEEP_SECONDS_MIN):
-                await notified.wait()
-
-    process.where = calls.caller(sys._getframe(3)) or process.where
-    condition._waiters.append(waiter)
-    state = condition._release_save()
-    try:
-        process.wait(wait)
-    finally:
-        condition._acquire_restore(state)
-        if not notified.is_set():
-            condition._waiters.remove(waiter)
-    return notified.is_set()
+def _number(real: Fake, process: Process, new: object, /, *arguments: Any, **kwargs: Any) -> None:
+    vars(new).update(_number=next(process.world.numbers))  # Sets of them get a fixed order.
+    real(new, *arguments, **kwargs)
 
 
-def _unix_time(process: Process) -> float:
-    return EPOCH + process.world.loop.time()
+def _in_real_time(real: Fake, process: Process, /, *arguments: Any, **kwargs: Any) -> object:
+    if kwargs.get("env") is not None:
+        kwargs["env"] = {**kwargs["env"], CHILD_VARIABLE: "1"}
+    with on_thread(None):
+        return real(*arguments, **kwargs)
 
 
-def _now(process: Process, cls: type[datetime], tz: tzinfo | None = None) -> datetime:
-    return cls.fromtimestamp(_unix_time(process), tz)
+def _open_store(real: Fake, process: Process, path: object, **options: Any) -> object:
+    if path is not None:
+        process.escape("a real store", REAL_STORE_ADVICE)
+    return real(path, **options)
 
 
-def _utcnow(process: Process, cls: type[datetime]) -> datetime:
-    return _now(process, cls, UTC).replace(tzinfo=None)
+def _connect_sqlite(real: Fake, process: Process, /, *arguments: Any, **kwargs: Any) -> object:
+    if process is process.world.processes[0] and len(arguments) < 5:  # Processes may use it too.
+        kwargs["check_same_thread"] = False
+    return real(*arguments, **kwargs)
 
 
 def _seed(real: Any, process: Process, rng: object, a: object = None, version: int = 2) -> None:
@@ -167,28 +207,7 @@ def _as_completed(process: Process, works: Iterable[Any], **options: Any) -> obj
     return asyncio.tasks.as_completed([asyncio.ensure_future(work) for work in works], **options)
 
 
-def _own_tasks(process: Process, loop: object = None) -> set[Any]:
-    return {task for task in process.world.loop.tasks() if getattr(task, "process", 0) is process}
-
-
-def _escape(what: str, advice: str, process: Process, *_: object, **__: object) -> None:
+def _escape(what: str, advice: str, process: Process, *arguments: object, **_: object) -> None:
+    for work in filter(inspect.iscoroutine, arguments):
+        work.close()  # Python would warn that it was never awaited.
     process.escape(what, advice)
-
-
-def _monotonic(process: Process) -> float:
-    return process.world.loop.time()
-
-
-_BUILTINS: Final = [
-    # Like a builtin function, a bound method does not bind again if it becomes a class attribute.
-    (real, MethodType(_dispatch, (real, fake)))
-    for real, fake in (
-        (time.sleep, _sleep),
-        (time.time, _unix_time),
-        (time.time_ns, lambda process: int(_unix_time(process) * 1e9)),
-        (time.monotonic, _monotonic),
-        (time.monotonic_ns, lambda process: int(_monotonic(process) * 1e9)),
-        (time.perf_counter, _monotonic),
-        (os.urandom, lambda process, size: process.world.urandom(size)),
-    )
-]

@@ -1,15 +1,19 @@
-"""Simulated application processes, and the scheduler that makes blocking code deterministic.
+"""Simulated application processes, and the scheduler that makes their threads deterministic.
 
-Invariant: at any moment, either the event loop runs or exactly one blocking process does. A process
-gives up control only in `wait`, and gets it back from a loop callback. The order of callbacks
-depends only on the seed, so the order of all application code does too.
+Invariant: at any moment, either the simulator's event loop runs or exactly one simulated thread
+does. A thread gives up control only in `wait`, and gets it back from a loop callback. The order of
+callbacks depends only on the seed, so the order of all application code does too.
 """
 
 import asyncio
 import ctypes
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
-from contextvars import Context, ContextVar, copy_context
+from _thread import LockType
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
+from itertools import count
 from typing import Any, Final, NoReturn, TypeVar
 
 from labrpc.sim.loop import VirtualLoop, process_context
@@ -22,8 +26,10 @@ T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
 
 STOPS_MAX: Final = 100
-"""How often a process may catch `Stopped` before its thread is abandoned."""
+"""How often a thread may catch `Stopped` before it is abandoned."""
 CURRENT: Final[ContextVar["Process | None"]] = ContextVar("application_process", default=None)
+"""The process for which the simulator's loop runs a callback."""
+_acquire: Final = LockType.acquire  # `waits.py` replaces it.
 
 
 class NotSimulated(BaseException):
@@ -35,12 +41,11 @@ class Stopped(BaseException):
 
 
 class Task(asyncio.Task[T]):
-    """A task that knows its process. Its hash is its number, so that sets have a fixed order."""
+    """A task whose hash is its number, so that sets have a fixed order."""
 
-    def __init__(self, work: Any, *, loop: Any, name: str, context: Context | None) -> None:
-        self._number = int(name.partition(":")[0])
-        self.process = CURRENT.get() if context is None else context.get(CURRENT)
-        super().__init__(work, loop=loop, name=name, context=context)
+    def __init__(self, work: Any, *, loop: Any, **options: Any) -> None:
+        self._number: int = loop._tasks_created
+        super().__init__(work, loop=loop, **options)
 
     def __hash__(self) -> int:
         return self._number
@@ -54,6 +59,12 @@ class World:
         self.context = copy_context()  # for work that belongs to no process
         self.urandom = cluster.chance.rng("urandom").randbytes
         self.processes: list[Process] = []
+        self.threads: dict[int, SimulatedThread] = {}  # by the `id` of their `threading.Thread`
+        self.running = 0  # the identifier of the thread that has control, or 0 for pytest's
+        self.numbers = count(1)  # hashes for objects that would otherwise use their address
+        self.readings = 0  # of the clocks; see `clocks.py`
+        self.lock_holders: dict[object, Process] = {}
+        self.queue_events: dict[object, asyncio.Event] = {}
         self.failure: BaseException | None = None
         self.is_over = False
 
@@ -65,7 +76,7 @@ class World:
 
 
 class Process:
-    """A process that runs an `async def` function, and the base class of the blocking ones."""
+    """An application process: some threads, their connections, and an address on the network."""
 
     def __init__(self, world: World, label: str) -> None:
         self.world, self.label = world, label
@@ -74,32 +85,52 @@ class Process:
         self.context = world.context.copy().run(process_context, self.name)
         self.context.run(CURRENT.set, self)
         self.transport = self.context.run(world.cluster.network.transport, Address(self.name))
-        self.clients: dict[object, Any] = {}
+        self._own: dict[object, Any] = {}
         self.where = "its start"  # the file and line of its last call or sleep
-        self.has_ended = False
-        self.thread = 0  # its ID, if the process has its own
+        self.has_ended = self.has_crashed = False
         self.restart: Callable[[], object] | None = None  # set if the process may crash
         self.before_step: Work[None] = _nothing  # awaited before each call or sleep
+        self.owner_of_threads: Callable[[], Process] = lambda: self
         world.processes.append(self)
 
-    async def call(self, function: Callable[[Any], Any], kv: object) -> object:
-        return await function(kv)
+    def own(self, shared: object, make: Callable[[], T]) -> T:
+        """Return this process's version of an object, such as a client in a global variable."""
+        if shared not in self._own:
+            self._own[shared] = make()
+        found: T = self._own[shared]
+        return found
+
+    def owned(self, kind: type[T]) -> list[T]:
+        return [one for one in self._own.values() if isinstance(one, kind)]
 
     def wait(self, work: Work[T]) -> T:
-        """Block this process until `work` has finished on the loop."""
-        if asyncio._get_running_loop() is not None:
-            self.escape("a blocking call in async code", "use shardkv.aio and asyncio.sleep")
-        return self._block(work)
+        """Block the calling thread until `work` has finished on the simulator's loop."""
+        if _local.thread is None or self.is_on_loop:
+            self.escape("a blocking call in a client's callback", "make it after the call returns")
+        return _local.thread.block(work)
 
-    def _block(self, work: Work[T]) -> T:
-        raise Stopped  # An async process runs outside the loop only when it is garbage-collected.
+    def wait_for(self, event: asyncio.Event, seconds: float | None) -> bool:
+        """Block the calling thread until `event` is set or time is up, and return if it is set."""
+
+        async def wait() -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await event.wait()
+
+        self.wait(wait)
+        return event.is_set()
+
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the caller is a callback of the simulator's loop, and not application code."""
+        return asyncio._get_running_loop() is self.world.loop
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         return self.world.loop.create_task(work, context=self.context.copy())
 
-    def end(self) -> None:
+    def end(self, *, is_crash: bool = False) -> None:
         """Stop all of the process's work, as an exit or `kill -9` does. No cleanup code runs."""
-        self.has_ended = True
+        self.has_ended, self.has_crashed = True, is_crash
         self.world.loop.pause(self.name)
 
     def escape(self, what: str, advice: str) -> NoReturn:
@@ -108,93 +139,147 @@ class Process:
         raise error
 
 
-class MainProcess(Process):
-    """The test function. It stays on pytest's thread, which runs the loop while the test waits."""
+class MainThread:
+    """pytest's thread. It runs the test function, and the simulator's loop while the test waits."""
 
-    def _block(self, work: Work[T]) -> T:
-        world, loop = self.world, self.world.loop
+    def __init__(self, process: Process) -> None:
+        self.process = process
+
+    def block(self, work: Work[T]) -> T:
+        world, loop = self.process.world, self.process.world.loop
         if not world.is_over:
-            task = self.spawn(_awaited(work))
+            task = self.process.spawn(_awaited(work))
             task.add_done_callback(lambda _: loop.stop())
-            while not task.done() and not world.is_over:
-                loop.run_forever()
-                for message, error in loop.failures:
-                    world.fail(error or RuntimeError(message))
+            own_loop = asyncio._get_running_loop()  # The test may have called `asyncio.run`.
+            asyncio._set_running_loop(None)
+            try:
+                while not task.done() and not world.is_over:
+                    loop.run_forever()
+                    for message, error in loop.failures:
+                        world.fail(error or RuntimeError(message))
+            finally:
+                asyncio._set_running_loop(own_loop)
         if world.is_over:
             raise Stopped
         return task.result()
 
 
-class ThreadProcess(Process):
-    """A process that runs a blocking function on its own thread."""
+class SimulatedThread:
+    """Starts a real thread, which then runs only when a task on the simulator's loop lets it."""
 
-    async def call(self, function: Callable[[Any], Any], kv: object) -> object:
+    def __init__(self, process: Process, thread: threading.Thread) -> None:
+        self.process, self.thread, self._world = process, thread, process.world
+        if self._world.is_over:
+            raise Stopped
+        self.ended = asyncio.Event()
         self._resumed, self._suspended = threading.Lock(), threading.Lock()
-        self._resumed.acquire()
-        self._suspended.acquire()
-        self._work: Work[Any] | None = None  # None once the function has ended
-        self._outcome: tuple[Any, BaseException | None] = None, None  # of the work or the function
-        self._stops = 0
-        arguments = self._main, function, kv
-        thread = threading.Thread(
-            target=self.context.copy().run, args=arguments, name=self.label, daemon=True
-        )
-        Context().run(thread.start)  # outside the simulation, which forbids threads
-        self.thread = thread.ident or 0
-        while (work := self._switch()) is not None:
+        _acquire(self._resumed)
+        _acquire(self._suspended)
+        self._work: Work[Any] | None = _nothing  # None once the thread has ended
+        self._outcome: tuple[Any, Exception | None] = None, None  # of the work
+        self._stops, is_daemon = 0, thread.daemon
+        vars(thread).update(run=partial(self._main, thread.run))
+        thread.daemon = True  # If it is abandoned, it must not keep pytest from exiting.
+        with on_thread(None):
+            threading.Thread.start(thread)
+        vars(thread).update(_daemonic=is_daemon)  # The threads that it creates inherit this.
+        self._world.threads[id(thread)] = self
+        process.spawn(self._drive())
+
+    async def _drive(self) -> None:
+        while (work := self.resume()) is not None:
             try:
                 self._outcome = await work(), None
             except Exception as error:
                 self._outcome = None, error
-            except asyncio.CancelledError:  # The run is over, so `wait` raises `Stopped`.
-                self._switch()
-                raise
-        return self._result()
+            except asyncio.CancelledError:
+                if self._world.is_over:
+                    raise
+                self._outcome = None, Closed()  # Another thread has closed the client.
+        self.ended.set()
 
-    def _block(self, work: Work[T]) -> T:
-        self._stops += self.world.is_over
-        if not self.world.is_over or self._stops > STOPS_MAX:
-            self._work = None if self.world.is_over else work
+    def block(self, work: Work[T]) -> T:
+        self._stops += self._world.is_over
+        if not self._world.is_over or self._stops > STOPS_MAX:
+            self._work = None if self._world.is_over else work
             self._suspended.release()
-            self._resumed.acquire()
-        if self.world.is_over:
+            _acquire(self._resumed)
+        if self._world.is_over:
             raise Stopped
-        result: T = self._result()
-        return result
-
-    def _result(self) -> Any:
+        result: T
         result, error = self._outcome
         if error is not None:
             raise error
         return result
 
-    def _main(self, function: Callable[[Any], Any], kv: object) -> None:
-        self._resumed.acquire()
+    def _main(self, run: Callable[[], object]) -> None:
+        _acquire(self._resumed)
+        _local.thread = self
         try:
-            self._outcome = function(kv), None
-        except BaseException as error:  # `call` raises it on the loop.
-            self._outcome = None, error
-        self._work = None
-        self._suspended.release()
+            if not self._world.is_over:
+                run()
+        except SystemExit:
+            pass  # It ends only the thread.
+        except BaseException as error:
+            self._world.fail(error)
+        finally:
+            self._work = _local.thread = None
+            self._suspended.release()
 
-    def _switch(self) -> Work[Any] | None:
+    def resume(self) -> Work[Any] | None:
         """Run the thread until it waits or ends, and return what it waits for."""
+        if self._work is None:
+            return None
+        self._world.running = ident = self.thread.ident or 0
         self._resumed.release()
         try:
-            self._suspended.acquire()
-        except BaseException:  # Ctrl-C, a timeout or the watchdog. A busy loop must not continue.
+            while not _acquire(self._suspended, True, 0.1):
+                pass  # A signal that arrives just before the wait does not interrupt it.
+        except BaseException as error:  # Ctrl-C, a timeout or the watchdog. Stop a busy loop too.
+            self._world.fail(error)
             stop = ctypes.pythonapi.PyThreadState_SetAsyncExc
-            stop(ctypes.c_ulong(self.thread), ctypes.py_object(Stopped))
-            raise
-        return self._work
+            stop(ctypes.c_ulong(ident), ctypes.py_object(Stopped))
+            self._work = None
+            return None
+        finally:
+            self._world.running = 0
+        work: Work[Any] | None = self._work
+        if work is None and self._stops <= STOPS_MAX:
+            with on_thread(None):
+                threading.Thread.join(self.thread)  # `is_alive` must not depend on real time.
+        return work
+
+
+class _Local(threading.local):
+    thread: MainThread | SimulatedThread | None = None
+
+
+_local: Final = _Local()
+
+
+@contextmanager
+def on_thread(thread: MainThread | None) -> Iterator[None]:
+    """Run a block as the test function, or with None outside the simulation."""
+    previous, _local.thread = _local.thread, thread
+    try:
+        yield
+    finally:
+        _local.thread = previous
+
+
+def find_process() -> Process | None:
+    """Return the process that the caller belongs to. Fixtures and the servers belong to none."""
+    if (thread := _local.thread) is None:
+        return None
+    return CURRENT.get() if thread.process.is_on_loop else thread.process
 
 
 def current_process() -> Process:
-    process = CURRENT.get()
+    process = find_process()
     if process is None:
         raise Closed(
             "a simulated client works only in the test function and its processes, not in "
-            "fixtures or other threads, because every seed starts with an empty store"
+            "fixtures, because every seed starts with an empty store; move the call into the test"
         )
     return process
 

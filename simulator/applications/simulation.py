@@ -1,29 +1,38 @@
 """The object that the `shardkv_sim` fixture provides, and one run of a test with one seed."""
 
 import asyncio
+import datetime
 import gc
 import inspect
+import logging
 import random
+import sqlite3
+import sys
+import threading
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
-from functools import partial
+from contextlib import ExitStack, closing
+from contextvars import copy_context
+from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from shardkv import Store, aio
+from shardkv.client import simulation_hooks
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
-from simulator.applications.clients import SimulatedStore, connected
+from simulator.applications.clients import Guard, SimulatedStore, connected
 from simulator.applications.faults import FAULTS_MAX, Faults, Plan
 from simulator.applications.processes import (
-    MainProcess,
+    MainThread,
     Process,
+    SimulatedThread,
     Task,
-    ThreadProcess,
     World,
     current_process,
+    on_thread,
 )
+from simulator.applications.threads import ThreadLoop, join_all
 from simulator.applications.trace import Trace
 from simulator.applications.watchdog import watchdog
 from simulator.cluster import SimCluster
@@ -33,6 +42,7 @@ Function = Callable[[Any], Any]
 
 SHARDS: Final = 16
 ADVICE: Final = "use async def or functools.partial instead of a lambda, or return a list"
+SQLITE_ADVICE: Final = "open it inside the test, or pass check_same_thread=False"
 BACKGROUND_SECONDS: Final = 3.0
 """How long faults still start after the functions of `run` return, if other processes remain."""
 
@@ -55,10 +65,12 @@ class Simulation:
     Attributes:
         kv: A blocking client for setup and assertions. No fault is aimed at it.
         seed: The current seed.
+        has_injected_faults: Whether any seed so far had a fault while a process made requests.
     """
 
     def __init__(self, *, cluster: bool = False, timeout: float = 600.0) -> None:
         self._is_cluster, self._timeout, self.seed = cluster, timeout, 0
+        self.has_injected_faults = False
         self.kv: Store = SimulatedStore(
             TIMEOUT_SECONDS_MAX, lambda: current_process().world.processes[0]
         )
@@ -131,40 +143,29 @@ class Simulation:
     def _start(self, function: Function, restart: bool) -> "asyncio.Future[Any]":
         if not callable(function):
             raise TypeError(f"expected a function that takes a client, got {function!r}")
-        world = current_process().world
+        world, context = current_process().world, copy_context()
+        _check_clock(current_process())
         inner = function.func if isinstance(function, partial) else function
         name = getattr(inner, "__name__", type(inner).__name__).replace("<lambda>", "process")
         self._names[name] += 1
         label, result = f"{name}-{self._names[name]}", world.loop.create_future()
         is_async = any(map(inspect.iscoroutinefunction, (function, type(inner).__call__)))
 
-        async def main(process: Process) -> None:
-            try:
-                kv = await aio.Opening(connected()) if is_async else SimulatedStore(TIMEOUT_SECONDS)
-                value = await process.call(function, kv)
-                if inspect.iscoroutine(value) or inspect.isgenerator(value):
-                    value.close()
-                    process.escape("a returned coroutine or generator", ADVICE)
-                result.set_result(value)
-            except BaseException as error:  # `run` or `start` reports it.
-                if isinstance(error, SystemExit) and not error.code:
-                    result.set_result(None)
-                elif isinstance(error, Exception):
-                    result.set_exception(error)
-                else:
-                    world.fail(error)
-            if not world.is_over:
-                process.end()
-
         def spawn() -> None:
-            process = (Process if is_async else ThreadProcess)(world, label)
+            process = self._new_process(world, label)
             process.restart = spawn if restart else None
-            self._faults.aim_at(process)
-            process.spawn(main(process))
+            arguments = _main, process, function, is_async, result
+            run = context.copy().run
+            SimulatedThread(process, threading.Thread(None, run, label, arguments, daemon=False))
 
         self._faults.remaining = FAULTS_MAX
         spawn()
         return result
+
+    def _new_process(self, world: World, label: str) -> Process:
+        process = Process(world, label)
+        self._faults.aim_at(process)
+        return process
 
     def play(self, test: Callable[[], object], seed: int, plan: Plan | None) -> Outcome:
         """Run a test once, with the faults of `plan` or else the seed's. The fixture calls this."""
@@ -178,11 +179,20 @@ class Simulation:
             random.seed(seed)
             loop = VirtualLoop()
             loop.task_class = Task
-            stack.enter_context(watchdog(loop))
             stack.callback(_shut_down, loop)
             world = loop.run_until_complete(self._bootstrap(loop, plan))
+            main, guard = Process(world, "test"), simulation_hooks.simulator
+            # The test's threads may be a server that its processes call, so they get faults too.
+            main.owner_of_threads = cache(partial(self._new_process, world, "threads"))
+            assert isinstance(guard, Guard), "a simulation must run inside `patched`"
+            guard.has_started = True
+            stack.callback(setattr, guard, "has_started", False)
+            stack.enter_context(watchdog(world))
+            stack.callback(_stop_threads, world)
             try:
-                MainProcess(world, "test").context.run(test)
+                with on_thread(MainThread(main)):
+                    _check_clock(main)
+                    copy_context().run(test)
             except BaseException as error:  # The caller reports it.
                 world.fail(error)
                 if world.failure and not world.failure.__traceback__:  # Show where the test waited.
@@ -190,7 +200,9 @@ class Simulation:
             finally:
                 world.is_over = True
                 trace, world.trace = world.trace, Trace(loop.time)
-        return Outcome(world.failure, trace, self._faults.injected)
+        self.has_injected_faults |= bool(self._faults.injected and self._faults.requests)
+        escape, guard.error = guard.error, None
+        return Outcome(escape or world.failure, trace, self._faults.injected)
 
     async def _bootstrap(self, loop: VirtualLoop, plan: Plan | None) -> World:
         nodes, groups = (3, 2) if self._is_cluster else (1, 1)
@@ -219,6 +231,40 @@ class Simulation:
         )
 
 
+def _main(process: Process, function: Function, is_async: bool, result: Any) -> None:
+    """Run a process's function on the process's main thread."""
+
+    async def call() -> object:
+        return await function(await aio.Opening(connected()))
+
+    with closing(asyncio.Runner(loop_factory=partial(ThreadLoop, process))) as runner:
+        try:
+            value = runner.run(call()) if is_async else function(SimulatedStore(TIMEOUT_SECONDS))
+            if inspect.iscoroutine(value) or inspect.isgenerator(value):
+                value.close()
+                process.escape("a returned coroutine or generator", ADVICE)
+            join_all(process)
+            result.set_result(value)
+        except SystemExit as error:
+            process.world.fail(error) if error.code else result.set_result(None)
+        except Exception as error:  # `run` or `start` reports it.
+            if isinstance(error, sqlite3.ProgrammingError) and "same thread" in str(error):
+                process.escape("an SQLite connection of another thread", SQLITE_ADVICE)
+            result.set_exception(error)
+        except BaseException as error:  # Closing the runner would continue its tasks.
+            process.world.fail(error)
+        process.end()
+        if is_async:  # As after a crash, its remaining tasks are unwound when the run is over.
+            process.wait(asyncio.Event().wait)
+
+
+def _check_clock(process: Process) -> None:
+    machine = sys.modules.get("time_machine")
+    if type(datetime.datetime) is not type or (machine and machine.escape_hatch.is_travelling()):
+        advice = "shardkv_sim has its own clock, which time.sleep advances at once"
+        process.escape("freezegun or time-machine", advice)
+
+
 def _is_true(result: object) -> bool:
     if inspect.iscoroutine(result):
         result.close()
@@ -226,8 +272,19 @@ def _is_true(result: object) -> bool:
     return bool(result)
 
 
+def _stop_threads(world: World) -> None:
+    """Unwind all threads. What they log meanwhile is only a consequence of that."""
+    level = logging.root.manager.disable
+    logging.disable()
+    try:
+        for thread in world.threads.values():
+            thread.resume()
+    finally:
+        logging.disable(level)
+
+
 def _shut_down(loop: VirtualLoop) -> None:
-    """Cancel all tasks, which also unwinds the threads. A task may need several attempts."""
+    """Cancel all tasks. A task may need several attempts."""
     for _ in range(100):
         tasks = loop.tasks()
         for task in tasks:

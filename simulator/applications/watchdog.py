@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from traceback import walk_stack
 from typing import Final
 
-from labrpc.sim.loop import VirtualLoop
-from simulator.applications.processes import current_process
+from simulator.applications.processes import World, find_process
 
 STUCK_SECONDS: Final = 10
 DEBUGGERS: Final = ("bdb", "pdb", "pydevd", "_pydev", "debugpy")
@@ -17,9 +16,9 @@ SIGNAL: Final = signal.SIGVTALRM  # Only a signal interrupts a lock. pytest-time
 
 
 @contextmanager
-def watchdog(loop: VirtualLoop) -> Iterator[None]:
+def watchdog(world: World) -> Iterator[None]:
     """Interrupt this thread, the main thread, if the loop stands still outside a debugger."""
-    main, done = threading.get_ident(), threading.Event()
+    main, done, loop = threading.get_ident(), threading.Event(), world.loop
 
     def watch() -> None:
         events, seconds = -1, 0
@@ -32,11 +31,10 @@ def watchdog(loop: VirtualLoop) -> Iterator[None]:
                 signal.pthread_kill(main, SIGNAL)
 
     def report(_: int, interrupted: object) -> None:
-        process = current_process()
-        frame = sys._current_frames()[process.thread] if process.thread else sys._getframe(1)
-        process.escape(
+        frame = sys._current_frames()[world.running] if world.running else sys._getframe(1)
+        (find_process() or world.processes[0]).escape(
             f"the wait at {frame.f_code.co_filename}:{frame.f_lineno}",
-            "do not hold a threading.Lock across a call, and sleep in polling loops",
+            "wait with time.sleep, threading, queue or asyncio, and sleep in polling loops",
         )
 
     thread = threading.Thread(target=watch, name="shardkv_sim watchdog", daemon=True)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from django.conf import settings
 from django.core.cache import caches
+from django.test import override_settings
 from flask import Flask, session
 
 import shardkv
@@ -101,8 +102,10 @@ def test_login_prevents_session_fixation(kv: shardkv.Store) -> None:
 def cache(kv: shardkv.Store) -> Any:
     backend = {"BACKEND": "django_cache.StoreCache", "LOCATION": WHERE}
     example("django_cache")._clients[WHERE] = kv  # in place of `shardkv.connect`
-    settings.configure(CACHES={"default": backend, "other": backend | {"KEY_PREFIX": "other"}})
-    return caches["default"]
+    if not settings.configured:
+        settings.configure(SECRET_KEY="test")
+    with override_settings(CACHES={"default": backend, "other": backend | {"KEY_PREFIX": "other"}}):
+        yield caches["default"]
 
 
 def test_django_cache_round_trips_any_value(cache: Any) -> None:

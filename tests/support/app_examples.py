@@ -7,6 +7,7 @@ import logging
 import re
 import sys
 import time
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -45,6 +46,11 @@ def failing_seeds(test, seeds, **options):
             outcome = simulation.play(partial(test, simulation), seed, None)
             if outcome.failure is not None:
                 yield seed, outcome
+
+
+def first_failure(test, seeds=range(1, 101), **options):
+    with closing(failing_seeds(test, seeds, **options)) as outcomes:
+        return next(outcomes)[1]
 
 
 if __name__ == "__main__":

@@ -43,6 +43,7 @@ from raft.types import GroupId
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import parse_denial
+from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import check_seconds, invalid_timeout_error
 from shardkv.client.engine.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.engine.group_calls import Network
@@ -252,6 +253,8 @@ class Operations:
 
     def check_open(self) -> None:
         """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
+        if simulation_hooks.simulator is not None:
+            simulation_hooks.simulator.check_loop(self._loop)
         if self._closed:
             raise self._closed_error()
         if asyncio.get_running_loop() is not self._loop:
@@ -287,10 +290,7 @@ class Operations:
         sending are raised immediately. If the future is cancelled, the operation is not retried,
         and its budget and sequence number are released by its deadline at the latest.
         """
-        if self._closed:
-            raise self._closed_error()
-        if asyncio.get_running_loop() is not self._loop:
-            raise self._wrong_loop_error()
+        self.check_open()
         seconds = self._timeout if timeout is None else check_seconds(timeout)
         if not seconds > 0:
             raise invalid_timeout_error(seconds)

@@ -20,13 +20,20 @@ class Cache:
     """
 
     def __init__(
-        self, store: "BlockingWrapper[RecipeStore]", prefix: bytes | str, mib: float, max_age: float
+        self,
+        store: "BlockingWrapper[RecipeStore]",
+        prefix: bytes | str,
+        mib: float,
+        max_age: float,
+        *,
+        lazy: bool = False,
     ) -> None:
         self._store = store
         self._arguments = prefix, mib, max_age
         # A parent process's cache is never closed here, because its event loop is gone.
         self._caches: dict[RecipeStore, caches.Cache] = {}
-        self._on_loop(self._wrapped.__aenter__)
+        if not lazy:  # Otherwise the first read starts the watch, as it does after a fork.
+            self._on_loop(self._wrapped.__aenter__)
 
     def get(
         self,

@@ -5,15 +5,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 from raft.host.background import start_background_task
 from shardkv.client.blocking import LoopCaller, blocking
 from shardkv.client.recipes import leases
 from shardkv.errors import Closed, Forked, InvalidArgument
-
-if TYPE_CHECKING:
-    pass
 
 
 class Lease:
@@ -28,20 +24,21 @@ class Lease:
             replaced.
     """
 
+    _on_loop: LoopCaller  # That of the process that entered the block.
+
     def __init__(
         self, make: Callable[[], leases.Lease], get_caller: Callable[[], LoopCaller]
     ) -> None:
         self.lost = threading.Event()
         self._new_lease = make
         self._get_caller = get_caller
-        self._on_loop = get_caller()
         self._lease: leases.Lease | None = None
         self._monitor: asyncio.Task[None] | None = None
 
     def __enter__(self) -> "Lease":
         if self._lease is not None:
             raise InvalidArgument("a lease can be entered only once; create a new one with lease()")
-        self._on_loop = self._get_caller()  # This differs if the process has forked since.
+        self._on_loop = self._get_caller()
         self._on_loop(self._open)
         return self
 

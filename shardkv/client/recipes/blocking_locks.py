@@ -16,6 +16,7 @@ from shardkv.client.blocking import (
     blocking_with_iterables,
     transact,
 )
+from shardkv.client.loop_thread import process_init_lock
 from shardkv.client.recipes import locks
 from shardkv.client.recipes.self_deadlock import LockBlock
 from shardkv.errors import Closed, Forked
@@ -95,24 +96,36 @@ class Lock:
     """
 
     def __init__(
-        self, make: Callable[[], locks.Lock], get_caller: Callable[[], LoopCaller]
+        self,
+        make: Callable[[], locks.Lock],
+        get_caller: Callable[[], LoopCaller],
+        *,
+        lazy: bool = False,
     ) -> None:
         """Create the lock without acquiring it.
 
         Args:
             make: Creates the asyncio lock.
             get_caller: Returns the store's `LoopCaller`, which changes after a fork.
+            lazy: Whether to call neither of them before the lock is first acquired.
         """
         self._new_lock, self._get_caller = make, get_caller
-        self._on_loop = self._bound_caller = get_caller()
-        self._lock = make()
+        self._bound_caller: LoopCaller | None = None
         self._monitor: asyncio.Task[None] | None = None
+        if not lazy:
+            self._bind()
+
+    def _bind(self) -> None:
+        """Create the asyncio lock, unless this process has one."""
+        if (on_loop := self._get_caller()) != self._bound_caller:
+            lock = self._new_lock()
+            with process_init_lock():  # All threads must get the same one.
+                if on_loop != self._bound_caller:
+                    self._on_loop, self._lock, self._bound_caller = on_loop, lock, on_loop
 
     def __enter__(self) -> HeldLock:
         found: list[HeldLock] = []
-        if (on_loop := self._get_caller()) != self._bound_caller:  # The process has forked since.
-            self._on_loop = self._bound_caller = on_loop
-            self._lock = self._new_lock()
+        self._bind()
         block = LockBlock(threading.current_thread(), sys._getframe(1))
         own = self._lock.own(block)
 

@@ -3,23 +3,27 @@
 import asyncio
 import gc
 import os
+import queue
 import random
 import re
 import shlex
 import socket
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import date, datetime
 
 import pytest
 
 import shardkv
 from shardkv import aio, sync
+from shardkv.client import simulation_hooks
 from simulator.applications import calls
 from tests.support.app_examples import blocks, failing_seeds, page_tests, source
+from tests.support.ports import free_port
 from tests.support.processes import ROOT, environment
 
 
@@ -44,10 +48,10 @@ def reports(output):
 
 
 @pytest.mark.release
-def test_the_page_finds_four_bugs_and_another_process_replays_them(tmp_path):
+def test_the_page_finds_five_bugs_and_another_process_replays_them(tmp_path):
     output = run_pytest(tmp_path, "-n", "2", text=source(fixed=False), PYTHONHASHSEED="1")
 
-    assert "4 failed" in output
+    assert "5 failed" in output
     assert blocks("text")[0] in reports(output)
     assert not re.search(r"0x[0-9a-f]{6}|simulator/|pytest_shardkv", output)
     for report in reports(output):
@@ -214,15 +218,98 @@ def test_nothing_was_written():
     output = run_pytest(tmp_path, text=text)
 
     assert "NotSimulated" in output
-    assert "shardkv_sim has its own clock; do not combine it with freezegun" in output
-    assert "1 failed, 1 passed, 1 error" in output
+    assert "freezegun or time-machine cannot be simulated" in output
+    assert "2 failed, 1 passed" in output
+
+
+@pytest.mark.slow
+def test_a_test_without_faults_says_so(tmp_path):
+    text = """
+import contextlib, time, pytest, shardkv
+
+pytestmark = pytest.mark.shardkv_sim(seeds=10)
+
+def work(kv):
+    for _ in range(5):
+        time.sleep(1)
+        with contextlib.suppress(shardkv.ShardKVError):
+            kv.put("key", "value")
+
+def test_no_process(shardkv_sim):
+    work(shardkv.connect())
+
+def test_wrong_client(shardkv_sim):
+    shardkv_sim.run(lambda _: work(shardkv_sim.kv))
+
+def test_with_faults(shardkv_sim):
+    shardkv_sim.run(work)
+"""
+    output = run_pytest(tmp_path, "-n", "1", text=text)
+
+    assert "3 passed" in output
+    named = re.findall(r"::(\w+): shardkv_sim injected no fault", output)
+    assert named == ["test_no_process", "test_wrong_client"]
+
+
+@pytest.mark.slow
+def test_collection_needs_no_cluster_unless_a_module_probes_for_one(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    (tmp_path / "conftest.py").write_text("import shop")
+    (tmp_path / "shop.py").write_text(f"""
+import shardkv
+
+kv, from_environment = shardkv.connect("{address}", timeout=0.2), shardkv.connect()
+lock, cache, files = kv.lock("lock"), kv.cache("k"), kv.files
+""")
+    (tmp_path / "test_probe.py").write_text(f"""
+import pytest, shardkv
+
+try:
+    shardkv.connect("{address}", timeout=0.2)
+except shardkv.Unavailable:
+    pytest.skip("no cluster", allow_module_level=True)
+
+def test_needs_a_cluster():
+    assert False
+""")
+    text = f"""
+import pytest, shardkv, shop
+
+@pytest.mark.shardkv_sim(seeds=3)
+def test_simulated(shardkv_sim):
+    with shop.lock as held:
+        assert held.put("key", "value") == 1
+    assert shop.cache.get("key") == shop.from_environment.get("key") == b"value"
+
+def test_ordinary():
+    with pytest.raises(shardkv.Unavailable, match="{address}"):
+        shop.kv.get("key")
+    with pytest.raises(shardkv.ConfigError, match="no cluster found"):
+        shop.from_environment.get("key")
+
+@pytest.mark.xfail(raises=shardkv.Unavailable, strict=True)
+def test_connect_is_eager_again():
+    shardkv.connect("{address}", timeout=0.2)
+"""
+    assert "2 passed, 1 skipped, 1 xfailed" in run_pytest(tmp_path, text=text)
+
+
+@pytest.mark.slow
+def test_a_projects_own_simulator_module_is_named(tmp_path):
+    (tmp_path / "simulator.py").touch()
+
+    output = run_pytest(tmp_path, text="def test_a(shardkv_sim): pass")
+
+    assert "simulator.py hides shardkv's `simulator` package" in output
 
 
 def test_everything_that_is_patched_is_restored():
     def state():
         owners = [time, os, random, socket, threading, asyncio, asyncio.events, aio, sync, datetime]
         owners += [random.Random, socket.socket, threading.Thread, threading.Condition]
-        owners += [ThreadPoolExecutor, *calls.CLASSES]
+        owners += [ThreadPoolExecutor, Future, date, queue.SimpleQueue, subprocess.Popen, sqlite3]
+        owners += [type(threading.Lock()), type(threading.RLock()), simulation_hooks]
+        owners += calls.CLASSES
         return [dict(vars(one)) for one in owners], state.__defaults__, random.getstate()
 
     def work(kv, clock=time.time):

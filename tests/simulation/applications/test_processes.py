@@ -1,41 +1,40 @@
 """Tests for what a process under `shardkv_sim` can do, and for the errors when it cannot."""
 
 import asyncio
+import inspect
+import multiprocessing
 import queue
 import random
 import secrets
 import signal
 import socket
+import sqlite3
+import subprocess
 import threading
 import time
 import traceback
 import uuid
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from contextvars import Context
+from contextlib import closing, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime  # noqa: F401 - `eval` uses `date`
 from functools import cache, partial
 from time import monotonic, sleep
+from unittest.mock import patch
 
+import freezegun
 import pytest
+import time_machine
 
 import shardkv
 from shardkv import aio, connect
 from simulator.applications import watchdog
 from simulator.applications.processes import NotSimulated
-from tests.support.app_examples import failing_seeds
+from simulator.applications.simulation import Simulation
+from tests.support.app_examples import failing_seeds, first_failure
 
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 few_seeds = pytest.mark.shardkv_sim(seeds=3)
-
-
-def first_failure(test, seeds=range(1, 101), **options):
-    outcomes = failing_seeds(test, seeds, **options)
-    try:
-        return next(outcomes)[1]
-    finally:
-        outcomes.close()
 
 
 # Time and randomness
@@ -60,6 +59,102 @@ def test_every_clock_follows_a_sleep(shardkv_sim):
     assert elapsed == pytest.approx([elapsed[0]] * 8, abs=1e-3)
 
 
+NOT_CLOCKS = {"clock_getres", "clock_settime", "clock_settime_ns", "get_clock_info", "mktime"}
+NOT_CLOCKS |= {"pthread_getcpuclockid", "sleep", "strptime", "tzset"}
+CLOCKS = [
+    *(f"time.{name}" for name, one in vars(time).items() if inspect.isbuiltin(one)),
+    *("datetime.now", "datetime.today", "date.today"),
+]
+
+
+def test_every_function_that_reads_a_clock_is_simulated():
+    clocks = [name for name in CLOCKS if name.partition(".")[2] not in NOT_CLOCKS]
+    arguments = {"strftime": "'%c'", "gettime": "time.CLOCK_MONOTONIC"}
+    calls = [f"{name}({''.join(v for k, v in arguments.items() if k in name)})" for name in clocks]
+    runs = []
+
+    def read(kv):
+        before = [*map(eval, calls)]
+        time.sleep(2 * 86_400)
+        runs.append([*zip(calls, before, map(eval, calls), strict=True)])
+
+    def test(sim):
+        sim.run(read)
+        assert time.strftime("%F", time.gmtime()) == "2026-01-03"
+
+    with patch.object(Simulation, "_bootstrap", without_servers):
+        assert not list(failing_seeds(test, [1, 1], timeout=1e6))
+    assert runs[0] == runs[1]
+    assert all(before != after for _, before, after in runs[0])
+
+
+async def without_servers(self, loop, plan, bootstrap=Simulation._bootstrap):
+    """Stop the nodes, whose timers would make two simulated days take minutes."""
+    world = await bootstrap(self, loop, plan)
+    for node in world.cluster.nodes.values():
+        node.kill()
+    return world
+
+
+@few_seeds
+def test_time_passes_between_two_readings_and_a_sleep_is_never_short(shardkv_sim):
+    def measure(kv):
+        start = time.perf_counter_ns()
+        assert time.perf_counter_ns() > start
+        time.sleep(5)
+        assert time.perf_counter_ns() - start >= 5e9
+        deadline = time.time() + 0.001
+        while time.time() < deadline:
+            pass
+
+    shardkv_sim.run(measure)
+
+
+TENANT = ContextVar("tenant")
+
+
+@few_seeds
+def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
+    def blocking(kv):
+        tenant = TENANT.get()
+        TENANT.set("its own")
+        return database.execute("select ?", [tenant]).fetchone()
+
+    async def asynchronous(kv):
+        return blocking(kv)
+
+    TENANT.set("ada")
+    with closing(sqlite3.connect(":memory:")) as database:
+        assert shardkv_sim.run(blocking, asynchronous) == [("ada",)] * 2
+    assert TENANT.get() == "ada"
+
+
+def test_an_earlier_sqlite_connection_gets_advice():
+    with closing(sqlite3.connect(":memory:")) as database:
+        outcome = first_failure(lambda sim: sim.run(lambda kv: database.execute("select 1")))
+
+    assert isinstance(outcome.failure, NotSimulated)
+    assert "check_same_thread=False" in str(outcome.failure)
+
+
+@pytest.mark.shardkv_sim(seeds=1)
+def test_a_child_process_runs_in_real_time(shardkv_sim):
+    def work(kv):
+        before = time.monotonic()
+        subprocess.run(["sleep", "0.05"], timeout=60, check=True)
+        return time.monotonic() - before
+
+    assert shardkv_sim.run(work)[0] < 0.001
+
+
+@pytest.mark.parametrize("frozen", [freezegun.freeze_time, time_machine.travel])
+def test_other_fake_clocks_are_rejected(frozen):
+    failure = first_failure(frozen("2020-01-01")(lambda sim: sim.run(len))).failure
+
+    assert isinstance(failure, NotSimulated)
+    assert "shardkv_sim has its own clock" in str(failure)
+
+
 def read_default_clock(clock=time.time, *, other=time.monotonic):
     return clock(), other()
 
@@ -71,8 +166,8 @@ class Job:
 
 @few_seeds
 def test_a_clock_that_is_a_default_is_simulated(shardkv_sim):
-    assert read_default_clock() == (Job().created, time.monotonic())
-    assert Job().created == time.time()
+    assert read_default_clock() == pytest.approx((time.time(), time.monotonic()), abs=1e-3)
+    assert Job().created == pytest.approx(time.time(), abs=1e-3)
 
 
 @few_seeds
@@ -186,10 +281,16 @@ def test_no_fault_reaches_the_tests_client_even_inside_a_process(shardkv_sim):
     shardkv_sim.run(count)
 
 
-@pytest.mark.slow
-def test_a_call_from_a_fixture_is_rejected(users):
-    with pytest.raises(shardkv.Closed, match="every seed starts with an empty store"):
-        Context().run(users.get, "a")
+@pytest.fixture
+def error_in_fixture(users):
+    with pytest.raises(shardkv.Closed) as caught:
+        users.get("a")
+    return str(caught.value)
+
+
+@few_seeds
+def test_a_call_from_a_fixture_is_rejected(error_in_fixture):
+    assert "every seed starts with an empty store" in error_in_fixture
 
 
 # Faults
@@ -361,42 +462,33 @@ def test_a_process_that_never_returns_is_named_and_stopped():
 # Escapes
 
 
-def use_pool(kv):
-    with ThreadPoolExecutor() as pool:
-        pool.submit(kv.get, "key").result()
-
-
 def retry_socket(kv):
     while True:
         with suppress(Exception), socket.socket() as connection:
             connection.connect(("127.0.0.1", 1))
 
 
-async def use_thread(kv):
-    await asyncio.to_thread(print)
-
-
 async def open_connection(kv):
     await asyncio.open_connection("127.0.0.1", 1)
 
 
-async def block(kv):
-    time.sleep(1)  # noqa: ASYNC251
+def block_in_callback(kv):
+    with suppress(*TRANSIENT):
+        kv.put("key", "value")
+        kv.delete_prefix("k", progress=lambda _: time.sleep(1))
 
 
 @pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (use_pool, "use_pool-1: a thread cannot be simulated; pass its function to shardkv_sim"),
-        (use_thread, "a thread cannot"),
-        (lambda kv: threading.Thread(target=print).start(), "process-1: a thread cannot"),
-        (lambda kv: shardkv.open(":memory:"), "a thread cannot"),
-        (retry_socket, "a real socket"),
+        (retry_socket, "retry_socket-1: a real socket cannot be simulated; replace that service"),
+        (lambda kv: shardkv.open(":memory:").get("key"), "a real store cannot"),
+        (lambda kv: shardkv.open("/dev/null/store"), "a real store cannot"),
+        (lambda kv: multiprocessing.Process(target=print).start(), "kind of child process"),
         (open_connection, "a real socket"),
-        (lambda kv: asyncio.new_event_loop(), "another event loop"),
-        (block, "a blocking call in async code"),
-        (lambda kv: block(kv), "use async def or functools.partial instead"),
+        (block_in_callback, "a blocking call in a client's callback"),
+        (lambda kv: open_connection(kv), "use async def or functools.partial instead"),
     ],
 )
 def test_an_escape_is_a_clear_error(function, message):
@@ -418,19 +510,20 @@ def test_a_real_store_is_rejected(shardkv_store):
 def test_a_stuck_process_is_reported_with_its_line(kind, monkeypatch):
     monkeypatch.setattr(watchdog, "STUCK_SECONDS", 1)
     lock, threads = threading.Lock(), []
+    acquire = lock.acquire  # A method that was stored before the test is not simulated.
 
     def stuck(kv):
         threads.append(threading.current_thread())
         while kind == "spin":
             pass
-        with lock:
-            time.sleep(100)
+        acquire(timeout=3)
+        time.sleep(100)
 
     def test(sim):
         sim.start(stuck)
         sim.eventually(lambda: threads)
         if kind == "lock in the test":
-            lock.acquire()
+            acquire()
         sim.run(stuck)
 
     failure = first_failure(test).failure

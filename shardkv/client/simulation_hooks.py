@@ -1,0 +1,36 @@
+"""The points at which the `shardkv_sim` pytest fixture takes over the clients of this process.
+
+Invariant: while `simulator` is set, a real client starts a call only if `check_call` allows it.
+Every blocking call goes through `RunningStore.run`, because `Store` then stops using the calling
+thread. Every call of an asyncio client goes through `Operations.submit` or `check_open`.
+"""
+
+import sys
+from asyncio import AbstractEventLoop
+from typing import Any, Final, Protocol
+
+CHILD_VARIABLE: Final = "PYTEST_SHARDKV_SIM"
+"""Set in the environment of a simulated test's child processes, which must not connect."""
+
+
+class Simulator(Protocol):
+    def connection(self, store: Any) -> Any:
+        """Return the `Runner` of a blocking client in the simulated process that is running."""
+
+    def is_simulated(self) -> bool:
+        """Return whether the caller is the test function or belongs to one of its processes."""
+
+    def check_call(self, *, is_client: bool) -> None:
+        """Raise unless a real blocking store may run a call."""
+
+    def check_loop(self, loop: AbstractEventLoop) -> None:
+        """Raise unless the asyncio client of this loop may run a call."""
+
+
+simulator: Simulator | None = None
+
+
+def defers_connections() -> bool:
+    """Return whether pytest needs `connect` to behave as with `lazy=True`."""
+    plugin = sys.modules.get("pytest_shardkv")
+    return simulator is not None or (plugin is not None and plugin.is_preparing_tests())
