@@ -26,21 +26,25 @@ if TYPE_CHECKING:
 
 _PACKAGES = ("labrpc", "raft", "shardctrler", "shardkv", "simulator")
 _MARKER = "shardkv_sim(seeds=100, cluster=False, timeout=600)"
-NO_FAULTS = "shardkv_sim injected no fault"
-"""The name of a user property that such a test's report has."""
+NO_FAULTS = (
+    "shardkv_sim injected no fault",
+    "pass the code to shardkv_sim.run, and do not use shardkv_sim.kv in it",
+)
+"""A user property of such a test. Serializing a report may turn it into a list."""
 _is_preparing = False
 
 
 def is_preparing_tests() -> bool:
     """Return whether `shardkv.connect`, which calls this, should connect at the first call.
 
-    That is so while pytest collects tests or sets up a simulated one, so that an application can be
-    imported without a cluster. A caller in a `try` or `with` block may be probing for a cluster, to
-    skip its tests, so it connects at once.
+    That is so in a module that pytest imports while it collects tests or sets up a simulated one,
+    so that an application needs no cluster. A caller in a `try` or `with` block may be probing for
+    a cluster, to skip its tests, so it connects at once.
     """
     if not _is_preparing:
         return False
     libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+    is_import = False
     for frame, _ in walk_stack(sys._getframe(1)):
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package == "_pytest":
@@ -51,7 +55,8 @@ def is_preparing_tests() -> bool:
             handlers = vars(dis.Bytecode(frame.f_code))["exception_entries"]
             if any(entry.start <= frame.f_lasti < entry.end for entry in handlers):
                 return False
-    return True
+            is_import = is_import or frame.f_code.co_name == "<module>"
+    return is_import
 
 
 def _set_preparing(is_preparing: bool) -> None:
@@ -74,8 +79,8 @@ def pytest_runtest_logreport() -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for report in terminalreporter.stats.get("passed", ()):
-        if advice := dict(report.user_properties).get(NO_FAULTS):
-            terminalreporter.write_line(f"{report.nodeid}: {NO_FAULTS}; {advice}", yellow=True)
+        if NO_FAULTS in report.user_properties or [*NO_FAULTS] in report.user_properties:
+            terminalreporter.write_line(f"{report.nodeid}: {'; '.join(NO_FAULTS)}", yellow=True)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

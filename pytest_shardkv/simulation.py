@@ -22,10 +22,6 @@ NOT_REPEATABLE: Final = (
     "The failure does not repeat with the same seed. Does the test keep state in a fixture or a "
     "global variable?"
 )
-NO_FAULTS_ADVICE: Final = (
-    "pass the code to shardkv_sim.run, and let it use its argument or its own client instead of "
-    "shardkv_sim.kv"
-)
 OUTCOMES: Final = (
     pytest.skip.Exception,
     pytest.xfail.Exception,
@@ -64,7 +60,7 @@ def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> 
             error.add_note("\n".join([title, *lines, replay]))
             raise error.with_traceback(_without_library(error.__traceback__))
         if not simulation.has_injected_faults:
-            item.user_properties.append((NO_FAULTS, NO_FAULTS_ADVICE))
+            item.user_properties.append(NO_FAULTS)
 
     return run
 

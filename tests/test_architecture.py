@@ -65,6 +65,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/cli/supervisor.py",
         "labrpc/grpc/generate.py",
         "simulator/cli.py",
+        "simulator/applications/patches.py",
         "labs/*",
     ),
 }
@@ -322,7 +323,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 114), ("*", 166)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 115), ("*", 167)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""
@@ -510,7 +511,7 @@ def test_type_checking_imports_are_not_runtime_imports() -> None:
 @pytest.mark.slow
 def test_only_the_configuration_reads_the_environment() -> None:
     """The exceptions are process start-up, a gRPC option that must be set before gRPC is imported,
-    and the labs' test harness."""
+    and the test harnesses."""
     readers = [
         path
         for path in SOURCES
@@ -523,6 +524,7 @@ def test_only_the_configuration_reads_the_environment() -> None:
         "shardkv/process/startup.py",
         "labrpc/grpc/__init__.py",
         "labs/harness/edition.py",
+        "simulator/applications/patches.py",
     }
 
 

@@ -1,7 +1,6 @@
 """Cluster discovery: find out which cluster the endpoints belong to, before any other request."""
 
 import asyncio
-import os
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,6 +11,7 @@ from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
+from shardkv.settings.env import environment
 
 GRACE_SECONDS: Final = 0.5
 """How long to wait after the first response for other endpoints to contradict it.
@@ -53,7 +53,7 @@ async def find_cluster(
         Unavailable: No address responded in time. The message gives the reason for each.
         ClusterMismatch: Two addresses belong to different clusters.
     """
-    if CHILD_VARIABLE in os.environ:
+    if CHILD_VARIABLE in environment():
         raise InvalidArgument(
             f"a child process of a shardkv_sim test ({CHILD_VARIABLE} is set) must not connect to "
             "a real cluster; pass its function to shardkv_sim.run instead"

@@ -23,8 +23,8 @@ class Simulator(Protocol):
     def check_call(self, *, is_client: bool) -> None:
         """Raise unless a real blocking store may run a call."""
 
-    def check_loop(self, loop: AbstractEventLoop) -> None:
-        """Raise unless the asyncio client of this loop may run a call."""
+    def check_loop(self, loop: AbstractEventLoop, transport: object) -> None:
+        """Raise unless the asyncio client with this loop and transport may run a call."""
 
 
 simulator: Simulator | None = None

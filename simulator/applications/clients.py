@@ -100,15 +100,15 @@ class Connection:
 
     process, is_closed = 0, False
 
-    def __init__(self, owner: Process, timeout: float) -> None:
-        self._owner, self._timeout = owner, timeout
+    def __init__(self, owner: Process, store: sync.Store) -> None:
+        self._owner, self._store = owner, store
         self._clerk: Clerk | None = None
 
     @property
     def client(self) -> Clerk:
         async def connect() -> Clerk:
             owner = self._owner
-            self._clerk = self._clerk or _new_clerk(owner, owner.transport, self._timeout)
+            self._clerk = self._clerk or _new_clerk(owner, owner.transport, self._store._timeout)
             return self._clerk
 
         if self.is_closed:
@@ -126,9 +126,12 @@ class Connection:
         return result
 
     def close(self) -> None:
-        if not self.is_closed:
-            clerk, self.is_closed = self.client, True
-            self._wait(clerk.close)
+        was_closed, self.is_closed = self.is_closed, True
+        if self._clerk is not None and not was_closed:
+            self._wait(self._clerk.close)
+        for other in self._owner.world.processes:
+            if not was_closed and {other.label, self._owner.label} == {"test", "threads"}:
+                _connection(other, self._store).close()  # These two are really one process.
 
     def _wait(self, work: Callable[[], Any]) -> Any:
         caller, owner = current_process(), self._owner
@@ -154,7 +157,7 @@ class SimulatedStore(sync.Store):
 
 
 def _connection(process: Process, store: sync.Store) -> Connection:
-    return process.own(store, lambda: Connection(process, store._timeout))
+    return process.own(store, lambda: Connection(process, store))
 
 
 class Guard:
@@ -183,11 +186,11 @@ class Guard:
         if is_client or self.has_started:
             self._refuse()
 
-    def check_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def check_loop(self, loop: asyncio.AbstractEventLoop, transport: object) -> None:
         # A blocking client's loop runs only what `check_call` has allowed, such as renewals.
         is_checked = isinstance(threading.current_thread(), LoopThread)
-        if self.has_started and not is_checked and not isinstance(loop, VirtualLoop | ThreadLoop):
-            self._refuse()
+        if not is_checked and not isinstance(loop, VirtualLoop | ThreadLoop):
+            self.check_call(is_client=type(transport).__name__ == "GrpcTransport")
 
     def _refuse(self) -> NoReturn:
         if (process := find_process()) is not None:

@@ -29,10 +29,10 @@ def _unix_time(process: Process) -> float:
 
 
 def _clock_gettime(process: Process, clock: int) -> float:
-    if clock in (time.CLOCK_PROCESS_CPUTIME_ID, time.CLOCK_THREAD_CPUTIME_ID):
+    name = next((name for name, one in _REAL.items() if "CLOCK_" in name and one == clock), "")
+    if "CPUTIME" in name:
         return _cpu_time(process)
-    is_wall_clock = clock in (time.CLOCK_REALTIME, getattr(time, "CLOCK_TAI", None))
-    return (_unix_time if is_wall_clock else _monotonic)(process)
+    return (_unix_time if name in ("CLOCK_REALTIME", "CLOCK_TAI") else _monotonic)(process)
 
 
 def _in_nanoseconds(clock: Fake) -> Fake:

@@ -5,6 +5,7 @@ Outside the test function and its processes, the replacements call the original 
 
 import _thread
 import asyncio
+import atexit
 import ctypes
 import gc
 import inspect
@@ -20,15 +21,15 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial, partialmethod
 from multiprocessing.process import BaseProcess
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 from unittest.mock import patch
 
 from labrpc.sim.loop import VirtualLoop
-from shardkv import Lock, aio
+from shardkv import Closed, Lock, aio
 from shardkv.client import simulation_hooks
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.node import embedded
@@ -48,7 +49,7 @@ ESCAPES: Final = {
         (ThreadLoop, "subprocess_exec"), (ThreadLoop, "subprocess_shell"), (os, "fork"),
         (BaseProcess, "start"),
     ),
-    ("an event loop from outside the test", "use asyncio.run or asyncio.new_event_loop in it"): (
+    ("an event loop from outside the test", "enter TestClient, or call asyncio.run, inside it"): (
         (asyncio.SelectorEventLoop, "run_until_complete"),
         (asyncio.SelectorEventLoop, "run_forever"),
         (asyncio.SelectorEventLoop, "create_task"),
@@ -79,6 +80,7 @@ def _replacements() -> Iterator[tuple[object, str, object]]:
     yield aio, "connected", lambda _, timeout, *__, **___: connected(timeout)
     for name in ("__enter__", "__exit__"):
         yield Lock, name, _simulated(getattr(Lock, name), partial(_own_lock, getattr(Lock, name)))
+    yield subprocess.Popen, "__init__", partialmethod(_start_child, subprocess.Popen.__init__)
     yield from calls.wrappers()
     for owner, name, fake in _methods():
         yield owner, name, _simulated(getattr(owner, name), fake)
@@ -107,7 +109,8 @@ def _methods() -> Iterator[tuple[object, str, Fake]]:
     yield random.Random, "seed", partial(_seed, random.Random.seed)
     yield embedded, "open_store", partial(_open_store, embedded.open_store)
     yield signal, "signal", lambda *_: signal.SIG_DFL  # No signal is delivered.
-    for name in ("__init__", "wait", "communicate"):
+    yield atexit, "register", partial(_at_exit, atexit.register)
+    for name in ("wait", "communicate"):
         yield subprocess.Popen, name, partial(_in_real_time, getattr(subprocess.Popen, name))
 
 
@@ -180,10 +183,30 @@ def _number(real: Fake, process: Process, new: object, /, *arguments: Any, **kwa
 
 
 def _in_real_time(real: Fake, process: Process, /, *arguments: Any, **kwargs: Any) -> object:
-    if kwargs.get("env") is not None:
-        kwargs["env"] = {**kwargs["env"], CHILD_VARIABLE: "1"}
     with on_thread(None):
         return real(*arguments, **kwargs)
+
+
+def _start_child(child: object, real: Fake, /, *arguments: Any, **kwargs: Any) -> None:
+    env = os.environ if kwargs.get("env") is None else kwargs["env"]
+    with on_thread(None):
+        real(child, *arguments, **{**kwargs, "env": {**env, CHILD_VARIABLE: "1"}})
+
+
+class _GuardedCallback(partial[object]):
+    """An `atexit` callback of simulated code, which must not reach a real cluster either."""
+
+    def __call__(self) -> None:
+        with patch.object(simulation_hooks, "simulator", Guard()), suppress(Closed):
+            super().__call__()
+
+    def __eq__(self, other: object) -> bool:
+        return self.func == other  # for `atexit.unregister`
+
+
+def _at_exit(real: Fake, process: Process, callback: Fake, /, *args: Any, **kwargs: Any) -> Fake:
+    real(_GuardedCallback(callback, *args, **kwargs))
+    return callback
 
 
 def _open_store(real: Fake, process: Process, path: object, **options: Any) -> object:

@@ -6,7 +6,6 @@ import gc
 import inspect
 import logging
 import random
-import sqlite3
 import sys
 import threading
 from collections import Counter
@@ -42,7 +41,10 @@ Function = Callable[[Any], Any]
 
 SHARDS: Final = 16
 ADVICE: Final = "use async def or functools.partial instead of a lambda, or return a list"
-SQLITE_ADVICE: Final = "open it inside the test, or pass check_same_thread=False"
+SQLITE_ADVICE: Final = {
+    "can only be used in that same thread": "connect in the test, or pass check_same_thread=False",
+    "database is locked": "do not call the store or sleep inside an SQLite transaction",
+}
 BACKGROUND_SECONDS: Final = 3.0
 """How long faults still start after the functions of `run` return, if other processes remain."""
 
@@ -237,6 +239,10 @@ def _main(process: Process, function: Function, is_async: bool, result: Any) -> 
     async def call() -> object:
         return await function(await aio.Opening(connected()))
 
+    if (flask := sys.modules.get("flask")) and flask.has_app_context():
+        own = flask.current_app.app_context()  # Requests would share the test's `g` otherwise.
+        vars(own.g).update(vars(flask.g._get_current_object()))
+        own.push()
     with closing(asyncio.Runner(loop_factory=partial(ThreadLoop, process))) as runner:
         try:
             value = runner.run(call()) if is_async else function(SimulatedStore(TIMEOUT_SECONDS))
@@ -248,8 +254,10 @@ def _main(process: Process, function: Function, is_async: bool, result: Any) -> 
         except SystemExit as error:
             process.world.fail(error) if error.code else result.set_result(None)
         except Exception as error:  # `run` or `start` reports it.
-            if isinstance(error, sqlite3.ProgrammingError) and "same thread" in str(error):
-                process.escape("an SQLite connection of another thread", SQLITE_ADVICE)
+            is_database = type(error).__name__ in ("ProgrammingError", "OperationalError")
+            for symptom, advice in SQLITE_ADVICE.items():
+                if is_database and symptom in str(error):
+                    process.escape(f"this use of SQLite ({error})", advice)
             result.set_exception(error)
         except BaseException as error:  # Closing the runner would continue its tasks.
             process.world.fail(error)

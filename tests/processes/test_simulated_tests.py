@@ -10,6 +10,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -241,6 +242,15 @@ def test_a_listing_that_began_before_the_test_cannot_continue_in_it(real):
     assert kv.delete_prefix("list/") == 300
 
 
+def test_a_fixture_cannot_use_an_earlier_asyncio_client(real):
+    with asyncio.Runner() as runner:
+        kv = runner.run(aio.connect(real.endpoints).__aenter__())
+        with patched(), pytest.raises(shardkv.Closed, match="not in fixtures"):
+            runner.run(kv.put("fixture", "1"))
+        assert runner.run(kv.get("fixture")) is None
+        runner.run(kv.aclose())
+
+
 @pytest.mark.parametrize("env", [None, {}])
 def test_a_child_process_cannot_connect(real, env):
     sim, outputs = Simulation(), []
@@ -249,16 +259,16 @@ def test_a_child_process_cannot_connect(real, env):
     def test():
         outputs.append(subprocess.run(command, env=env, capture_output=True, check=False))
 
-    with patched():
+    with patched(), patch.dict(os.environ, clear=True):
+        test()  # as in a fixture
         assert sim.play(test, 1, {}).failure is None
 
-    assert outputs[0].returncode
-    assert b"must not connect to a real cluster" in outputs[0].stderr
+    assert [b"must not connect to a real cluster" in one.stderr for one in outputs] == [True] * 2
     assert "child" not in real.connect()
 
 
 APPLICATION_TESTS = """
-import functools, pytest, shardkv
+import atexit, functools, pytest, shardkv
 
 kv = shardkv.connect()
 put = kv.put
@@ -276,6 +286,7 @@ def test_before():
 def test_simulated(shardkv_sim):
     assert put("app/simulated", "1") == 1
     assert [row.key for row in first_use().list()] == [b"app/simulated"]
+    atexit.register(kv.delete, "app/real")
     kv.close()
 
 def test_cleaned(shardkv_sim):
@@ -363,5 +374,6 @@ def test_a_lazy_client_validates_its_arguments_and_closes_without_connecting():
 
     with shardkv.connect(f"127.0.0.1:{free_port()}", lazy=True) as kv:
         assert repr(kv).endswith("open>")
+        kv.cache("prefix").close()
     with pytest.raises(shardkv.Closed):
         kv.get("key")

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import chain
 
 import django
 import flask
@@ -98,7 +99,7 @@ def visit_with_lifespan(url, _):
 async def visit_with_httpx(url, _):
     async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://a") as client:
         responses = await asyncio.gather(client.get(url), client.get(f"/blocking{url}"))
-    return max(response.status_code for response in responses)
+    return [response.status_code for response in responses]
 
 
 async def visit_django_asgi(url, _):
@@ -122,7 +123,7 @@ SERVICES = {
     "Django, ASGI": partial(with_django, visit_django_asgi),
     "FastAPI": partial(in_processes, lambda url, _: TestClient(api).get(url).status_code),
     "FastAPI, lifespan": partial(in_processes, visit_with_lifespan),
-    "FastAPI, httpx": partial(in_processes, visit_with_httpx),
+    "FastAPI, httpx": lambda sim, url: [*chain(*in_processes(visit_with_httpx, sim, url))],
     "FastAPI, one server": one_server,
 }
 

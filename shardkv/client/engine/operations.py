@@ -254,7 +254,7 @@ class Operations:
     def check_open(self) -> None:
         """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
         if simulation_hooks.simulator is not None:
-            simulation_hooks.simulator.check_loop(self._loop)
+            simulation_hooks.simulator.check_loop(self._loop, self.network.transport)
         if self._closed:
             raise self._closed_error()
         if asyncio.get_running_loop() is not self._loop:

@@ -64,7 +64,8 @@ class Cache:
     def close(self) -> None:
         """Stop the watch and drop all cached values. Further calls have no effect."""
         with suppress(Closed):  # Closing the store has already closed the cache.
-            self._on_loop(self._wrapped.aclose)
+            if self._caches:  # A lazy client must not connect only for this.
+                self._on_loop(self._wrapped.aclose)
 
     def __enter__(self) -> "Cache":
         return self

@@ -241,7 +241,8 @@ def test_no_process(shardkv_sim):
 def test_wrong_client(shardkv_sim):
     shardkv_sim.run(lambda _: work(shardkv_sim.kv))
 
-def test_with_faults(shardkv_sim):
+def test_with_faults(shardkv_sim, request):
+    request.node.user_properties.append("not a pair")
     shardkv_sim.run(work)
 """
     output = run_pytest(tmp_path, "-n", "1", text=text)
@@ -254,7 +255,19 @@ def test_with_faults(shardkv_sim):
 @pytest.mark.slow
 def test_collection_needs_no_cluster_unless_a_module_probes_for_one(tmp_path):
     address = f"127.0.0.1:{free_port()}"
-    (tmp_path / "conftest.py").write_text("import shop")
+    (tmp_path / "conftest.py").write_text(f"""
+import os, pytest, shardkv, shop
+
+os.environ["SHARDKV_ENDPOINTS"] = "{address}"
+shop.resolved = shardkv.connect(timeout=0.2)
+del os.environ["SHARDKV_ENDPOINTS"]
+
+def wait_for_cluster():
+    shardkv.connect("{address}", timeout=0.2)
+
+def pytest_sessionstart():
+    pytest.raises(shardkv.Unavailable, wait_for_cluster)
+""")
     (tmp_path / "shop.py").write_text(f"""
 import shardkv
 
@@ -284,6 +297,8 @@ def test_simulated(shardkv_sim):
 def test_ordinary():
     with pytest.raises(shardkv.Unavailable, match="{address}"):
         shop.kv.get("key")
+    with pytest.raises(shardkv.Unavailable, match="{address}"):
+        shop.resolved.get("key")
     with pytest.raises(shardkv.ConfigError, match="no cluster found"):
         shop.from_environment.get("key")
 

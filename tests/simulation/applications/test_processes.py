@@ -22,6 +22,7 @@ from functools import cache, partial
 from time import monotonic, sleep
 from unittest.mock import patch
 
+import flask
 import freezegun
 import pytest
 import time_machine
@@ -127,6 +128,32 @@ def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
     with closing(sqlite3.connect(":memory:")) as database:
         assert shardkv_sim.run(blocking, asynchronous) == [("ada",)] * 2
     assert TENANT.get() == "ada"
+
+
+@few_seeds
+def test_each_process_has_its_own_copy_of_flasks_g(shardkv_sim):
+    def request(name, kv):
+        flask.g.user = name
+        time.sleep(1)
+        return flask.g.tenant, flask.g.user
+
+    with flask.Flask(__name__).app_context():
+        flask.g.tenant = "shop"
+        users = shardkv_sim.run(partial(request, "ada"), partial(request, "bob"))
+
+    assert users == [("shop", "ada"), ("shop", "bob")]
+
+
+def test_a_wait_for_an_sqlite_transaction_gets_advice(tmp_path):
+    def work(kv):
+        with closing(sqlite3.connect(tmp_path / "database", timeout=0)) as database:
+            database.execute("begin exclusive")
+            time.sleep(100)
+
+    failure = first_failure(lambda sim: sim.run(work, work)).failure
+
+    assert isinstance(failure, NotSimulated)
+    assert "inside an SQLite transaction" in str(failure)
 
 
 def test_an_earlier_sqlite_connection_gets_advice():

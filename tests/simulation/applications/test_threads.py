@@ -185,6 +185,19 @@ def test_processes_that_share_a_distributed_lock_object_exclude_each_other():
     assert not list(failing_seeds(test, range(10)))
 
 
+@few_seeds
+def test_closing_a_client_in_the_test_ends_the_watch_of_its_thread(shardkv_sim):
+    kv = shardkv.connect()
+    watcher = threading.Thread(target=lambda: [*kv.watch("key")])
+    watcher.start()
+    time.sleep(1)
+
+    kv.close()
+
+    watcher.join(5)
+    assert not watcher.is_alive()
+
+
 def test_an_exception_in_a_thread_fails_the_test():
     failure = first_failure(lambda sim: sim.run(lambda _: in_threads([lambda: 1 / 0], 0))).failure
 
