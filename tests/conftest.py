@@ -32,6 +32,26 @@ NICE = 3
 """The niceness of every other worker, so that it does not make real processes time out."""
 LIVE_BLOCKS = pytest.StashKey[int]()
 
+# pytest shows the operands of a failed `assert` only in test files and in these modules.
+pytest.register_assert_rewrite(
+    "tests.support.cluster_operations",
+    "tests.support.cross_group_model",
+    "tests.support.disk_faults",
+    "tests.support.documented_procedures",
+    "tests.support.figure_8",
+    "tests.support.migration_model",
+    "tests.support.paced_moves",
+    "tests.support.raft_hosts",
+    "tests.support.raft_scripts",
+    "tests.support.recipe_store",
+    "tests.support.replica_moves",
+    "tests.support.shard_moves",
+    "tests.support.simulated_backups",
+    "tests.support.tls_gateways",
+    "tests.support.transaction_model",
+    "tests.support.weaker_reads",
+)
+
 
 @pytest.fixture(scope="module", autouse=True)
 def long_connect_timeout(request: pytest.FixtureRequest) -> Iterator[None]:

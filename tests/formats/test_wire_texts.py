@@ -30,7 +30,7 @@ from shardkv.protocol.admin import SUPERSEDED, HealthReport
 from shardkv.redis import errors as redis_errors
 from shardkv.redis import gateway
 from shardkv.statemachine.phases import Phase
-from tests.shardkv.healing.test_planner import at_work, busy, cluster, group, node
+from tests.support.planner_views import at_work, busy, cluster, group, node
 from tests.support.processes import Cluster, wait_for
 from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.redis_keys import Keys

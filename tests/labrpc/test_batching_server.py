@@ -18,7 +18,7 @@ from labrpc.grpc.batching_server import BatchingServer
 from labrpc.grpc.completion_queue import EVENTS_PER_TURN_MAX
 from labrpc.grpc.server import BATCHING_GRPCIO_MAX
 from labrpc.grpc.transport import GrpcTransport
-from tests.labrpc.test_grpc_services import Shelf, Stub
+from tests.support.grpc_services import Shelf, Stub
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, until
 
 METHOD = "/test.Service/Method"

@@ -16,8 +16,8 @@ from labrpc.grpc.direct import DirectConnectFailed
 from labrpc.grpc.servicers import WireServices
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, CLIENT, PortLimits
-from tests.labrpc.test_grpc_services import Shelf
 from tests.support.certs import Authority, tls
+from tests.support.grpc_services import Shelf
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, Gate, Wire, borrow, client, echo, run, until
 
 

@@ -15,7 +15,7 @@ from labrpc.grpc.connections import PortConnections
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from shardkv.client.discovery import find_cluster
-from tests.labrpc.test_grpc_services import Shelf, Stub, health
+from tests.support.grpc_services import Shelf, Stub, health
 from tests.support.wire import CLUSTER, SOON, client, echo, run, until
 
 LIMITS = PortLimits(connections_max=3, reserved_connections=3)

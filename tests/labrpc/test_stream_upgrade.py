@@ -11,7 +11,7 @@ from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.handshake import ProtocolViolation
 from labrpc.grpc.message_stream import AwaitedMessages, UpgradableStream
 from labrpc.grpc.transport import GrpcTransport
-from tests.labrpc.test_grpc_services import Shelf
+from tests.support.grpc_services import Shelf
 from tests.support.seeds import some
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, Gate, Wire, client, echo, run, until
 

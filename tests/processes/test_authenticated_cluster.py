@@ -26,7 +26,6 @@ from shardkv.access.tokens import Credential, derive_credential
 from shardkv.client.credentials import read_token_file
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import PermissionDenied
-from tests.processes.test_traces import PARENT, collector
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.ports import free_base_port
 from tests.support.processes import (
@@ -39,6 +38,7 @@ from tests.support.processes import (
     running,
     wait_for,
 )
+from tests.support.trace_collector import PARENT, collector
 from tests.support.users import basic
 
 pytestmark = pytest.mark.release

@@ -13,8 +13,8 @@ import pytest
 
 from shardkv import aio
 from simulator.transfers import BankWorkload
-from tests.processes.test_moves_under_fire import SHARDS, Operator
 from tests.support.processes import Cluster, run, running
+from tests.support.shard_moves import SHARDS, Operator
 
 CLIENTS = 6
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.datadir import node_directory
-from tests.processes.test_documented_procedures import Act, Command, Reader, sections
+from tests.support.console_blocks import Command
+from tests.support.documented_procedures import Act, Reader, sections
 from tests.support.processes import ROOT, Cluster
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from shardkv.process import event_file
-from tests.processes.test_moving_nodes import add_node
+from tests.support.cluster_operations import add_node
 from tests.support.processes import Cluster, running, wait_for
 
 

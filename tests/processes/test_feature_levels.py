@@ -24,7 +24,7 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.kv import KV_3, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, SessionId
-from tests.processes.test_transactions import bootstrapped_by, restart_as
+from tests.support.cluster_operations import bootstrapped_by, restart_as
 from tests.support.processes import Cluster, run, running
 from tests.support.versions import FIRST, SECOND, version_of
 

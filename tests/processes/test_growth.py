@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from shardkv import aio
 from simulator.transfers import BankWorkload
-from tests.processes.test_moving_nodes import add_node
+from tests.support.cluster_operations import add_node
 from tests.support.processes import (
     Cluster,
     Seen,

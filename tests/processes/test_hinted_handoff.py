@@ -19,18 +19,11 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
 from tests.support import proxied_cluster
+from tests.support.hinted_nodes import KEEPS, kept_keys
 from tests.support.processes import Cluster, Seen, run, running, wait_for
 from tests.support.proxy import Links
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(420)]
-
-KEEPS = {"SHARDKV_KEEP_WRITES": "cart/", "SHARDKV_HEAL": "false"}
-
-
-def kept_keys(cluster: Cluster) -> dict[str, int]:
-    """Return each node's number of keys with hinted writes, as `shardkv status` reports it."""
-    nodes = json.loads(cluster.cli("status", "--json").out)["nodes"]
-    return {node["node"]: node["kept"]["keys"] for node in nodes if node["kept"]}
 
 
 def is_alone(seen: Seen, name: str) -> bool:

@@ -11,7 +11,7 @@ import pytest
 
 import shardkv
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from tests.processes.test_hinted_handoff import KEEPS, kept_keys
+from tests.support.hinted_nodes import KEEPS, kept_keys
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 

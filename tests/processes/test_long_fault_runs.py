@@ -23,10 +23,10 @@ from typing import Any
 
 import pytest
 
-from tests.processes.test_disk_faults import disk_of_its_own, end_all, strace_works
-from tests.processes.test_moves_under_fire import Operator
+from tests.support.disk_faults import disk_of_its_own, end_all, strace_works
 from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
+from tests.support.shard_moves import Operator
 
 pytestmark = pytest.mark.real
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.processes.test_node_states import ctl, http_nodes, status
 from tests.support.auth_setup import add_user, protect
+from tests.support.cluster_operations import ctl, http_nodes, status
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_6, version_of
 

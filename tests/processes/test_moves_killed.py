@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.test_moves_under_fire import is_settled
 from tests.support import crashing_node
 from tests.support.load import Load
 from tests.support.processes import Cluster, Seen, StatusPoller, run, running, wait_for
+from tests.support.shard_moves import is_settled
 
 pytestmark = pytest.mark.patches  # `crashing_node.py` patches the group's state machine
 

@@ -15,6 +15,7 @@ from ruamel.yaml import YAML
 
 from shardkv import aio
 from shardkv.protocol.admin import NodeStatus
+from tests.support.cluster_operations import add_node
 from tests.support.load import Load
 from tests.support.processes import (
     Cluster,
@@ -24,7 +25,6 @@ from tests.support.processes import (
     replicas_in,
     run,
     running,
-    wait_for,
 )
 
 GAP_SECONDS_MAX = 0.3
@@ -33,28 +33,6 @@ HAND_OVER_SECONDS_MAX = 0.2
 STOP_SECONDS_MAX = 5.0
 GONE = r"is no longer a member of group (\d+);.*last known term: (\d+)"
 """The line that a node logs when a replica learns that it was removed."""
-
-
-def add_node(cluster: Cluster, number: int) -> Node:
-    """Run `init --join` and `node` as documented, and wait until the node is registered."""
-    name = f"n{number}"
-    data = cluster.directory / name
-    client = f"127.0.0.1:{cluster.base_port + 10 * (number - 1)}"
-    joined = cluster.cli(
-        "init", "--data", str(data), "--node", name, "--client", client,
-        "--join", ",".join(cluster.endpoints),
-    )  # fmt: skip
-    assert joined.status == 0, joined
-    peer = f"127.0.0.1:{cluster.base_port + 10 * (number - 1) + 1}"
-    process = cluster.start_node(data)
-    node = cluster.nodes[name] = Node(name, client, peer, data, process.pid, process)
-    wait_for(lambda: f'"{name}"' in _registered(cluster), f"{name} registered")
-    return node
-
-
-def _registered(cluster: Cluster) -> str:
-    shown = cluster.cli("ctl", "transfer", "0", "nobody")  # the error lists all known nodes
-    return ",".join(f'"{word.strip()}"' for word in shown.err.rpartition("are ")[2].split(","))
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:

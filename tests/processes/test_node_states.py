@@ -3,41 +3,20 @@
 import json
 import signal
 import subprocess
-import urllib.request
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support.auth_setup import add_user, as_ops, protect
+from tests.support.cluster_operations import ctl, fetch, http_nodes, status
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 
 pytestmark = pytest.mark.release
 
 
-def ctl(cluster: Cluster, *words: str) -> str:
-    return as_ops(cluster, "ctl", *words).out.decode()
-
-
-def status(cluster: Cluster) -> Any:
-    return json.loads(cluster.cli("status", "--json").out)
-
-
 def voters(cluster: Cluster) -> list[list[str]]:
     return [sorted(group["voters"] or ()) for group in status(cluster)["groups"]]
-
-
-def fetch(cluster: Cluster, node: str, path: str) -> str:
-    host, _, port = cluster.nodes[node].client.rpartition(":")
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{host}:{int(port) + 2}{path}", timeout=10) as answer:
-        return str(answer.read().decode())
-
-
-def http_nodes(cluster: Cluster, field: str) -> dict[str, str]:
-    nodes = json.loads(fetch(cluster, "n1", "/cluster"))["nodes"]
-    return {node["node"]: node[field] for node in nodes}
 
 
 def upgrade(cluster: Cluster, name: str) -> None:

@@ -8,9 +8,12 @@ from redis.exceptions import NoPermissionError
 
 import shardkv
 from shardkv.sync import Store
-from tests.processes.test_redis_users import TlsGateway, door  # noqa: F401
+from tests.support import tls_gateways
 from tests.support.processes import wait_for
 from tests.support.redis_large import ADD, KINDS, READ_ALL
+from tests.support.tls_gateways import TlsGateway
+
+tls_gateway = tls_gateways.tls_gateway  # the fixture
 
 pytestmark = pytest.mark.release
 CALL = "return redis.call(unpack(ARGV))"
@@ -31,12 +34,14 @@ class Users(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def users(door: TlsGateway) -> Iterator[Users]:  # noqa: F811
+def users(tls_gateway: TlsGateway) -> Iterator[Users]:
     with (
-        door.user("writer", "--write", "web/") as writer,
-        door.user("reader", "--read", "web/") as reader,
-        door.user("other", "--write", "other/") as other,
-        shardkv.connect(door.cluster.endpoints, tls=door.files, token=door.cluster.token) as ops,
+        tls_gateway.user("writer", "--write", "web/") as writer,
+        tls_gateway.user("reader", "--read", "web/") as reader,
+        tls_gateway.user("other", "--write", "other/") as other,
+        shardkv.connect(
+            tls_gateway.cluster.endpoints, tls=tls_gateway.files, token=tls_gateway.cluster.token
+        ) as ops,
     ):
         yield Users(writer, reader, other, ops)
 

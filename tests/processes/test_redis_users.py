@@ -6,114 +6,42 @@ The gateway has no permissions of its own, and users are isolated from each othe
 import itertools
 import json
 import ssl
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
 from urllib.request import urlopen
 
 import pytest
 import redis
-from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, BusyLoadingError, NoPermissionError, NoScriptError
-from redis.retry import Retry
+from redis.exceptions import AuthenticationError, NoPermissionError, NoScriptError
 
-from shardkv.settings.tls import TlsFiles
-from tests.support.auth_setup import add_user, as_ops, protect
-from tests.support.certs import Authority, variables
-from tests.support.ports import free_port
-from tests.support.processes import PROGRAM, Cluster, environment, wait_for
+from tests.support import tls_gateways
+from tests.support.auth_setup import as_ops
+from tests.support.processes import Cluster, wait_for
 from tests.support.redis_wire import listens
+from tests.support.tls_gateways import TlsGateway, answers, gateway
 from tests.support.users import PASSWORD
+
+tls_gateway = tls_gateways.tls_gateway  # the fixture
 
 pytestmark = pytest.mark.release
 
 
-class TlsGateway(NamedTuple):
-    """A gateway that uses TLS with the same certificate as the nodes."""
-
-    cluster: Cluster
-    files: TlsFiles
-    port: int
-    http: int
-
-    def client(self, *, certified: bool = False, **more: Any) -> Any:
-        if certified:
-            more |= {"ssl_certfile": self.files.certificate, "ssl_keyfile": self.files.key}
-        return redis.Redis(
-            "127.0.0.1", self.port, ssl=True, ssl_ca_certs=str(self.files.ca),
-            retry=Retry(NoBackoff(), 0), socket_timeout=None, socket_connect_timeout=None,
-            **{"protocol": 2, **more},
-        )  # fmt: skip
-
-    def user(self, name: str, *rights: str) -> Any:
-        token = add_user(self.cluster, name, *rights, **variables(self.files)).read_text().strip()
-        return self.client(username=name, password=token, protocol=3)
-
-    def operate(self, *words: str, stdin: bytes = b"") -> None:
-        as_ops(self.cluster, *words, stdin=stdin, **variables(self.files))
-
-
-@contextmanager
-def gateway(cluster: Cluster, files: TlsFiles) -> Iterator[TlsGateway]:
-    door = TlsGateway(cluster, files, free_port(), free_port())
-    words = [*PROGRAM, "redis", "--listen", f"127.0.0.1:{door.port}", "--listen-tls"]
-    words += ["--http", f"127.0.0.1:{door.http}", "--endpoints", f"127.0.0.1:{cluster.base_port}"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, env=environment(**variables(files))) as it:
-        try:
-            assert it.stdout and it.stdout.readline() == b"rediss://127.0.0.1:%d\n" % door.port
-            yield door
-        finally:
-            it.terminate()
-    assert it.returncode == 0
-
-
-def answers(client: Any, *words: str) -> bool:
-    try:
-        client.execute_command(*words)
-    except (redis.ConnectionError, NoPermissionError):
-        return False
-    return True
-
-
-@pytest.fixture(scope="module")
-def door(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsGateway]:
-    """Start the gateway before the cluster, which initially has no authentication."""
-    directory: Path = tmp_path_factory.mktemp("redis")
-    files = Authority(directory).sign("all", ["n1", "localhost", "IP:127.0.0.1"])
-    cluster = Cluster(directory, nodes=1, replicas=1, settings=variables(files))
-    try:
-        with gateway(cluster, files) as door, door.client(certified=True) as early:
-            with pytest.raises(BusyLoadingError):
-                early.ping()
-            cluster.start()
-            wait_for(lambda: answers(early, "SET", "billing/7", "secret"), "the end of LOADING")
-            for shown in ({}, {"password": "any at all, in an open cluster"}):
-                with door.client(**shown) as stranger, pytest.raises(AuthenticationError):
-                    stranger.get("billing/7")
-
-            protect(cluster, **variables(files))
-            wait_for(lambda: not answers(early, "PING"), "the end of who showed nothing")
-            yield door
-    finally:
-        cluster.close()
-
-
-def test_clients_do_not_inherit_the_gateways_certificate_identity(door: TlsGateway) -> None:
-    door.operate("user", "add", "certified", "--write-all", "--cert", "localhost")
-    with door.client(certified=True) as anybody:
+def test_clients_do_not_inherit_the_gateways_certificate_identity(tls_gateway: TlsGateway) -> None:
+    tls_gateway.operate("user", "add", "certified", "--write-all", "--cert", "localhost")
+    with tls_gateway.client(certified=True) as anybody:
         with pytest.raises(AuthenticationError, match="Authentication required"):
             anybody.get("billing/7")
 
-        door.operate("user", "set", "anybody", "--read", "public/")
+        tls_gateway.operate("user", "set", "anybody", "--read", "public/")
         wait_for(lambda: answers(anybody, "GET", "public/7"), "the rights of anybody")
         with pytest.raises(AuthenticationError):
             anybody.get("billing/7")
 
 
-def test_users_have_separate_permissions_and_state(door: TlsGateway) -> None:
-    with door.user("web", "--write", "web/") as web, door.user("eve", "--read-all") as eve:
+def test_users_have_separate_permissions_and_state(tls_gateway: TlsGateway) -> None:
+    with (
+        tls_gateway.user("web", "--write", "web/") as web,
+        tls_gateway.user("eve", "--read-all") as eve,
+    ):
         assert web.acl_whoami() == b"web"
         assert web.hset("web/h", "a", 1) == 1 and web.keys("web/*") == [b"web/h"]
         sha = web.script_load("return 'mine'")
@@ -136,14 +64,16 @@ def test_users_have_separate_permissions_and_state(door: TlsGateway) -> None:
         assert done == 1 and isinstance(not_done, NoPermissionError)
         assert eve.hgetall("web/h") == {b"a": b"1", b"b": b"2"}
 
-        door.operate("user", "remove", "web")
+        tls_gateway.operate("user", "remove", "web")
         wait_for(lambda: not answers(web, "PING"), "the end of the removed user")
         with pytest.raises(AuthenticationError, match="invalid username-password"):
             web.hgetall("web/h")
 
 
-def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: TlsGateway) -> None:
-    with door.user("tagged", "--escaped", "--write", "{t1}:", "--write", r"\x00\x01one/") as own:
+def test_permission_prefix_can_have_a_hash_tag_or_another_database(tls_gateway: TlsGateway) -> None:
+    with tls_gateway.user(
+        "tagged", "--escaped", "--write", "{t1}:", "--write", r"\x00\x01one/"
+    ) as own:
         items = [b"x" * 1000] * 100
         assert own.rpush("{t1}:q", *items) == 100 and own.lrange("{t1}:q", 0, -1) == items
         with own.pubsub() as hears:
@@ -156,11 +86,13 @@ def test_permission_prefix_can_have_a_hash_tag_or_another_database(door: TlsGate
         assert own.pipeline(transaction=False).select(1).set("one/a", 1).execute() == [True] * 2
 
 
-def test_subscribers_on_another_gateway_are_counted_within_permissions(door: TlsGateway) -> None:
+def test_subscribers_on_another_gateway_are_counted_within_permissions(
+    tls_gateway: TlsGateway,
+) -> None:
     with (
-        gateway(door.cluster, door.files) as far,
+        gateway(tls_gateway.cluster, tls_gateway.files) as far,
         far.user("listener", "--write", "chat/", "--write", "pay/", "--read", "ro/") as listener,
-        door.user("speaker", "--write", "chat/", "--write", "ro/") as speaker,
+        tls_gateway.user("speaker", "--write", "chat/", "--write", "ro/") as speaker,
         listener.pubsub() as hears,
     ):
         hears.subscribe("chat/a", "pay/a", "ro/a")
@@ -174,13 +106,13 @@ def test_subscribers_on_another_gateway_are_counted_within_permissions(door: Tls
         assert speaker.publish("chat/a", "x") == 2
 
 
-def test_wrong_passwords_are_throttled_but_tokens_are_not(door: TlsGateway) -> None:
-    with door.user("ada", "--write-all") as by_token:
-        door.operate("user", "password", "ada", stdin=f"{PASSWORD}\n{PASSWORD}\n".encode())
-        with door.client(username="ada", password=PASSWORD) as ada:
+def test_wrong_passwords_are_throttled_but_tokens_are_not(tls_gateway: TlsGateway) -> None:
+    with tls_gateway.user("ada", "--write-all") as by_token:
+        tls_gateway.operate("user", "password", "ada", stdin=f"{PASSWORD}\n{PASSWORD}\n".encode())
+        with tls_gateway.client(username="ada", password=PASSWORD) as ada:
             assert ada.get("billing/7") == b"secret"
 
-        with door.client(username="ada", password=PASSWORD + "!") as guesser:
+        with tls_gateway.client(username="ada", password=PASSWORD + "!") as guesser:
             assert not answers(guesser, "PING")
 
         guesses = itertools.count()
@@ -194,8 +126,8 @@ def test_wrong_passwords_are_throttled_but_tokens_are_not(door: TlsGateway) -> N
         by_token.close()
         assert by_token.get("billing/7") == b"secret"
 
-    trust = ssl.create_default_context(cafile=str(door.files.ca))
-    with urlopen(f"https://127.0.0.1:{door.http}/metrics", context=trust) as page:
+    trust = ssl.create_default_context(cafile=str(tls_gateway.files.ca))
+    with urlopen(f"https://127.0.0.1:{tls_gateway.http}/metrics", context=trust) as page:
         assert b'shardkv_redis_logins_total{outcome="slowed"} 1.0' in page.read()
 
 

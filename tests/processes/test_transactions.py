@@ -1,37 +1,16 @@
 """Tests for transactions on a real cluster that temporarily runs two versions."""
 
 import asyncio
-import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import shardkv
 from shardkv import Add, AtLeast, Put, Version, aio
-from tests.support.processes import Cluster, StatusPoller, run, running
+from tests.support.cluster_operations import bootstrapped_by, restart_as
+from tests.support.processes import Cluster, run
 from tests.support.versions import first_version
-
-
-async def restart_as(
-    cluster: Cluster, poller: StatusPoller, name: str, program: tuple[str, ...] | None
-) -> None:
-    """Stop a node gracefully and restart it as another version, or as the current one if None."""
-    cluster.send(name, signal.SIGTERM)
-    await asyncio.to_thread(cluster.wait_ended, name)
-    await asyncio.to_thread(cluster.restart, name, program=program)
-    await poller.wait_caught_up(60)
-
-
-@contextmanager
-def bootstrapped_by(sources: Path, directory: Path, *, groups: int = 1) -> Iterator[Cluster]:
-    """Run a cluster of the older version in `sources`. Its nodes restart as this version."""
-    settings = {"SHARDKV_HEAL": "false", "PYTHONPATH": str(sources)}
-    with running(directory, groups=groups, settings=settings) as cluster:
-        del cluster.settings["PYTHONPATH"]
-        yield cluster
 
 
 @pytest.mark.release

@@ -12,10 +12,10 @@ from labrpc.sim.loop import run
 from raft.core.messages import AppendEntries, Heartbeat
 from raft.disk.records import ReplicaRecord
 from raft.types import NodeId, ReplicaId, Role, Term
-from tests.raft.test_safeguards import LONG_LOGS, QUICK, led, others
 from tests.support.builders import N1, N2, NOW, effects, leader
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import GID, UUID, ledger
+from tests.support.raft_scripts import LONG_LOGS, QUICK, led, others
 from tests.support.scripted import E, Scripted
 
 EIGHT = [

@@ -12,8 +12,8 @@ import pytest
 from raft.core.config import Mode
 from raft.core.messages import AnyMessage, RequestVote, VoteReply
 from raft.types import Role
-from tests.raft.test_safeguards import LONG_LOGS, PLAIN, QUICK
 from tests.support.chaos import Knobs, live
+from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK
 from tests.support.scripted import E, Scripted
 from tests.support.seeds import some
 

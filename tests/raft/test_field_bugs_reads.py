@@ -14,7 +14,6 @@ from raft.core.messages import AppendEntries, AppendReply, Heartbeat, ReadReply,
 from raft.core.ready import ReadState, Ready
 from raft.errors import RaftError
 from raft.types import Index, Role, Term
-from tests.raft.test_safeguards import LONG_LOGS, PLAIN, QUICK, led, others
 from tests.support.builders import (
     N1,
     N2,
@@ -31,6 +30,7 @@ from tests.support.builders import (
 )
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import Ledger
+from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, led, others
 
 
 def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:

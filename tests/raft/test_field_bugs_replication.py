@@ -10,7 +10,6 @@ from raft.core.codec import decode_membership, encode_membership
 from raft.core.messages import AppendEntries, AppendReply, VoteReply
 from raft.errors import Compacted
 from raft.types import Entry, EntryKind, Index, Membership, Role, Term
-from tests.raft.test_paper import test_figure_8 as figure_8
 from tests.support.builders import (
     N1,
     N2,
@@ -28,6 +27,7 @@ from tests.support.builders import (
     sent_messages,
     snapshot,
 )
+from tests.support.figure_8 import check_figure_8
 from tests.support.scripted import E, Scripted
 
 
@@ -35,7 +35,7 @@ def test_figure_8_old_term_entry_on_majority_is_not_committed() -> None:
     """Raft (extended), section 5.4.2; LogCabin#44 (2013) and many course solutions: if a leader
     commits an entry from an earlier term by counting replicas, the entry can be overwritten
     later."""
-    figure_8()
+    check_figure_8()
 
 
 def test_figure_8_with_disks_and_elections() -> None:

@@ -13,9 +13,9 @@ from labrpc.sim.loop import run
 from raft.host.group_commit import HOLD_SECONDS
 from raft.host.host import CompactionConfig
 from raft.types import NodeId
-from tests.raft.test_safeguards import CRASHES, QUICK, led
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs, live
 from tests.support.hosts import ledger
+from tests.support.raft_scripts import CRASHES, QUICK, led
 
 TIGHT = CompactionConfig(log_entries_max=100_000, keep_entries=0)
 """Compact only on request, and then keep no entries."""

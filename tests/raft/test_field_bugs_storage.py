@@ -10,9 +10,9 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
-from tests.raft.test_safeguards import QUICK, led, others
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import ledger
+from tests.support.raft_scripts import QUICK, led, others
 
 STEP_SECONDS = 0.00005
 """A quarter of a sync."""

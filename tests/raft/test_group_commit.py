@@ -10,7 +10,7 @@ from labrpc.sim.loop import run
 from raft.host.batcher import Batcher
 from raft.host.group_commit import CONCURRENCY_MIN, HOLD_SECONDS
 from raft.host.rsm import ReplicatedStateMachine
-from tests.raft.test_rsm import FakeReplica
+from tests.support.fake_replica import FakeReplica
 from tests.support.memory_rows import MemoryRows
 
 ROUND = 0.002

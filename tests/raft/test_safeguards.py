@@ -21,7 +21,7 @@ import raft.disk.log_store
 import raft.disk.records
 from labrpc.sim.disk import SimDisk
 from labrpc.sim.loop import SimulationError, run
-from raft.core.config import Mode, RaftConfig
+from raft.core.config import RaftConfig
 from raft.core.election import Candidacy
 from raft.core.leader import Leader
 from raft.core.log import Log
@@ -63,10 +63,10 @@ from raft.types import (
 )
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs, live
 from tests.support.hosts import GID, UUID
+from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, led, others
 
 Break = Callable[[pytest.MonkeyPatch], None]
 
-CRASHES: Final = ("crash", "crash all", "trap")
 ELECTIONS: Final = ("isolate", "partition", "crash", "transfer")
 
 
@@ -439,15 +439,6 @@ def apply_what_is_not_durable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(State, "next_committed", broken)
 
 
-QUICK: Final = RaftConfig(
-    heartbeat_seconds=0.02,
-    election_seconds_min=0.08,
-    election_seconds_max=0.2,
-    snapshot_reply_seconds=0.2,
-    append_bytes_max=1000,
-)
-PLAIN: Final = replace(QUICK, mode=Mode.LAB)  # no PreVote, no CheckQuorum: more elections
-LONG_LOGS: Final = CompactionConfig(log_entries_max=100_000)
 SHORT_LOGS: Final = CompactionConfig(log_entries_max=3, keep_entries=0)
 
 
@@ -777,16 +768,6 @@ async def entries_replaced_while_they_are_saved(world: ChaosWorld) -> None:
     await world.until(replaced, seconds=0.9)
     await asyncio.sleep(2)
     await asyncio.gather(*lost, return_exceptions=True)
-
-
-async def led(world: ChaosWorld) -> ChaosNode:
-    leader = world.leading()
-    assert leader is not None
-    return leader
-
-
-def others(world: ChaosWorld, one: ChaosNode) -> list[ChaosNode]:
-    return [node for node in world.all if node is not one]
 
 
 SCRIPTS: Final = (

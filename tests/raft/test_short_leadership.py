@@ -13,7 +13,7 @@ import pytest
 from labrpc.sim.loop import run
 from raft.errors import RaftError
 from raft.types import Role
-from tests.raft.test_host_edges import others, three
+from tests.support.raft_hosts import others, three
 
 
 @pytest.mark.parametrize("entries", [1, 4])

@@ -35,6 +35,7 @@ from tests.simulation import test_lock_runs as turns
 from tests.simulation import test_ttl as lives
 from tests.simulation import test_ttl_scenarios as scenarios
 from tests.simulation import test_watch_runs as watches
+from tests.support import simulated_ttl
 from tests.support.clerks import plain_txn
 
 ENDS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
@@ -53,7 +54,7 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
 
 def scenario(play: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        yield Trial(f"script `{play.__name__}`", lambda: _quietly(lives.run_scenario, play))
+        yield Trial(f"script `{play.__name__}`", lambda: _quietly(simulated_ttl.run_scenario, play))
 
     return trials
 

@@ -35,13 +35,14 @@ from tests.raft.test_field_bugs_can_fail import (
     joint_is_left_at_once,
     no_prevote_and_no_check_of_the_quorum,
 )
-from tests.raft.test_safeguards import LONG_LOGS, QUICK, Safeguard, led, others
+from tests.raft.test_safeguards import Safeguard
 from tests.scorecard import raft_host, sharding
 from tests.scorecard.trials import Row, Trial, _quietly, chaos, cluster, tests
 from tests.simulation.test_field_bugs_shards import A, B, Scene
 from tests.simulation.test_field_bugs_shards import play as play_shards
 from tests.support.chaos import ChaosWorld, Knobs
 from tests.support.hosts import GID, UUID
+from tests.support.raft_scripts import LONG_LOGS, QUICK, led, others
 from tests.support.scripted import E, Scripted
 
 Patch = pytest.MonkeyPatch

@@ -25,6 +25,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import NO_COPY, Answer, Append, Code, Put
 from tests.scorecard.trials import Row, cluster, first_of, model, tests
 from tests.shardkv.migration import test_migration_model as migration
+from tests.support import migration_model
 
 Patch = pytest.MonkeyPatch
 
@@ -146,7 +147,7 @@ def hold_requests(patch: Patch) -> None:
 
 def change_rows_for_ever(patch: Patch) -> None:
     """No bound, so a copy of a shard that is written fast never begins again, nor ends."""
-    patch.setattr(migration, "CHANGES_MAX", 10**9)
+    patch.setattr(migration_model, "CHANGES_MAX", 10**9)
     patch.setattr(transitions, "freeze", lambda record, step: transitions.TRANSFER_MISMATCH)
 
 
@@ -323,7 +324,7 @@ def rows() -> list[Row]:
         Row("H07", "a command does not see earlier writes in its entry", read_below_the_entry,
             (*ONCE, *COPY, "silent"), model()),
         Row("H08", "versions restart after a delete", versions_begin_again, ONCE, model()),
-        Row("K09", "a rejected batch keeps its earlier writes", migration.half_a_batch,
+        Row("K09", "a rejected batch keeps its earlier writes", migration_model.half_a_batch,
             ("C10",), cluster("loss", "changes")),
         Row("K10", "a batch is sent as individual writes",
             batches_write_by_write, ("C10", "C2", "C4"), cluster("loss", "changes")),

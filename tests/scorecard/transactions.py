@@ -47,9 +47,9 @@ from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
 from tests.scorecard.trials import Row, Trial, _quietly, tests
-from tests.shardkv.client.txn import test_cross_group_model as model
 from tests.simulation import test_backup_transactions as whole
-from tests.simulation.test_transactions import transferred
+from tests.support import cross_group_model, simulated_backups
+from tests.support.simulated_transactions import transferred
 
 SEEDS = 60
 ORDER = ("C3", "X1", "X2", "X3", "X4", "X5", "X8", "R13")
@@ -60,7 +60,9 @@ def groups(*known: int) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(SEEDS)):
-            yield Trial(f"transaction model, seed {seed}", lambda s=seed: _quietly(model.run, s))
+            yield Trial(
+                f"transaction model, seed {seed}", lambda s=seed: _quietly(cross_group_model.run, s)
+            )
 
     return trials
 
@@ -311,36 +313,40 @@ def a_resolver_guesses(patch: pytest.MonkeyPatch) -> None:
     """Who finds an old part drops it where its home does not answer."""
 
     def broken(
-        self: model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
-    ) -> model.Asking:
-        (said,) = yield from model.asked([ResolveOutcome(*id_, home_floor)], 1)
-        yield from model.asked([Finish(shard, id_, said == Answer(Code.OK, (1,)))], 4)
+        self: cross_group_model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
+    ) -> cross_group_model.Asking:
+        (said,) = yield from cross_group_model.asked([ResolveOutcome(*id_, home_floor)], 1)
+        yield from cross_group_model.asked([Finish(shard, id_, said == Answer(Code.OK, (1,)))], 4)
 
-    patch.setattr(model.Fair, "resolve", broken)
+    patch.setattr(cross_group_model.Fair, "resolve", broken)
 
 
 def gone_is_taken_for_done(patch: pytest.MonkeyPatch) -> None:
     """Who settles a part takes a home that has forgotten it for one that did it."""
 
     def broken(
-        self: model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
-    ) -> model.Asking:
-        (said,) = yield from model.asked([ResolveOutcome(*id_, home_floor)], 4)
+        self: cross_group_model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
+    ) -> cross_group_model.Asking:
+        (said,) = yield from cross_group_model.asked([ResolveOutcome(*id_, home_floor)], 4)
         if said.code in (Code.OK, Code.TRANSACTION_NOT_FOUND):
-            yield from model.asked([Finish(shard, id_, said != Answer(Code.OK, (0,)))], 4)
+            yield from cross_group_model.asked(
+                [Finish(shard, id_, said != Answer(Code.OK, (0,)))], 4
+            )
 
-    patch.setattr(model.Fair, "resolve", broken)
+    patch.setattr(cross_group_model.Fair, "resolve", broken)
 
 
 def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:
-    coordinate = model.Client.coordinate
+    coordinate = cross_group_model.Client.coordinate
 
-    def broken(self: model.Client, checks: Any, writes: Any) -> Generator[Any, Any, Any]:
+    def broken(
+        self: cross_group_model.Client, checks: Any, writes: Any
+    ) -> Generator[Any, Any, Any]:
         if not writes:
             return TxnResult((), ())
         return (yield from coordinate(self, checks, writes))
 
-    patch.setattr(model.Client, "coordinate", broken)
+    patch.setattr(cross_group_model.Client, "coordinate", broken)
 
 
 # Around them
@@ -376,7 +382,9 @@ def transfers() -> Iterator[Trial]:
 
 def backups() -> Iterator[Trial]:
     for seed in range(6):
-        yield Trial(f"backups, seed {seed}", lambda s=seed: _quietly(whole.take_backups, s, 20))
+        yield Trial(
+            f"backups, seed {seed}", lambda s=seed: _quietly(simulated_backups.take_backups, s, 20)
+        )
 
 
 def nobody_settles(patch: pytest.MonkeyPatch) -> None:

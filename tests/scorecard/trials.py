@@ -16,7 +16,7 @@ from labrpc.sim.loop import SimulationError, Unhandled
 from simulator.scenario import RunFailed, ScenarioConfig, broken_invariant
 from simulator.scenario import play as play_cluster
 from tests.raft import test_safeguards as consensus
-from tests.shardkv.migration import test_migration_model as migration
+from tests.support import migration_model
 from tests.support.chaos import live
 
 FAILURES = (AssertionError, SimulationError, LookupError, ArithmeticError, ValueError, TypeError)
@@ -117,7 +117,8 @@ def model(seeds: int = 40) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         for seed in range(seeds):
             yield Trial(
-                f"migration model, seed {seed}", lambda s=seed: _quietly(migration.run, f"card {s}")
+                f"migration model, seed {seed}",
+                lambda s=seed: _quietly(migration_model.run, f"card {s}"),
             )
 
     return trials

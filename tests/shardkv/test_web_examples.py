@@ -1,10 +1,6 @@
 """Tests for the web framework examples, using the real frameworks and an embedded store."""
 
-import importlib
-import sys
 from collections.abc import Iterator
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -14,15 +10,9 @@ from django.test import override_settings
 from flask import Flask, session
 
 import shardkv
+from tests.support.web_examples import example
 
-EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 WHERE = "here"
-
-
-def example(name: str) -> ModuleType:
-    if str(EXAMPLES) not in sys.path:
-        sys.path.append(str(EXAMPLES))
-    return importlib.import_module(name)
 
 
 @pytest.fixture(scope="module")

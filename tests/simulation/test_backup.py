@@ -9,7 +9,6 @@ from random import Random
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.errors import RaftError
@@ -17,33 +16,20 @@ from raft.ports import Rows as DiskRows
 from raft.types import GroupId, Term
 from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
-from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
+from shardkv.backup.create import BackupCreator, BackupFailed
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.restore import GroupBootstrap, create_first_replica
 from shardkv.backup.rows import BackupDamaged, check_cut
-from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
 from shardkv.util.backoff import RateLimit
-from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.node import CLUSTER
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
+from tests.support.simulated_backups import keys_in, scene
 from tests.support.storage import G1, ONE_VOTER, Storage, entry_id, record
-
-NSHARDS = 12
-
-
-def keys_in(cut: ConsistentCut, memory: MemorySink) -> dict[bytes, bytes]:
-    """Settle a backup, and return the value of every key in it."""
-    return {key: row.value for key, row in memory.keys(memory.settle(cut)).items()}
-
-
-def scene(seed: str) -> SimCluster:
-    heal = HealPolicy(heal=False, uneven_seconds=1e6)
-    return SimCluster(RngStreams(seed), groups=3, nshards=NSHARDS, heal=heal)
 
 
 @pytest.mark.release

@@ -12,9 +12,9 @@ from shardkv.client.recipes.files import Files
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
 from shardkv.statemachine.rows import COPIES, DATA_KEY_BYTES
 from shardkv.util.backoff import RateLimit
-from tests.simulation.test_backup import keys_in, scene
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
+from tests.support.simulated_backups import keys_in, scene
 
 DATA = Random(5).randbytes(1_100_000)
 TTL_ENTRY = b"l"

@@ -35,7 +35,7 @@ from shardkv.healing.healer import Healer
 from shardkv.node import admin_service
 from shardkv.protocol.admin import CREATE_GROUP, CreateGroup, encode
 from simulator.cluster import SimCluster
-from tests.simulation.test_moving_replicas import holds, known, until, voters
+from tests.support.replica_moves import holds, known, until, voters
 from tests.support.seeds import some
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState

@@ -31,7 +31,7 @@ from simulator.observer import InvariantBroken
 from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
-from tests.shardkv.migration.test_migration_model import half_a_batch
+from tests.support.migration_model import half_a_batch
 
 pytestmark = pytest.mark.release  # these test the checkers, which seldom change
 

@@ -18,8 +18,8 @@ from shardkv.client.recipes.lock_queue import _LOST, _SURE
 from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLock, Lock
 from shardkv.errors import LockLost, LockTimeout
 from simulator.cluster import SimCluster
-from tests.simulation.test_locks import on_a_cluster
 from tests.support.seeds import some
+from tests.support.simulated_locks import on_a_cluster
 
 TTL: Final = 10.0
 NOTICE: Final = TTL * (1 + 1 / ATTEMPTS_PER_RENEWAL) / RENEWALS

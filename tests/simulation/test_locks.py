@@ -1,14 +1,12 @@
 """Tests for lock acquisition and failure handling on a simulated cluster."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from random import Random
 from typing import Any
 
 import pytest
 
-from labrpc.sim.chance import RngStreams
-from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import RENEWALS, HeldLock
@@ -19,24 +17,7 @@ from shardkv.server.locks import QueueService, locks_held
 from shardkv.transactions import Version
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
-
-
-def on_a_cluster(
-    scenario: Callable[[SimCluster, list[Clerk]], Awaitable[None]], *, seed: int = 1
-) -> None:
-    async def main() -> None:
-        cluster = SimCluster(RngStreams(f"locks/{seed}"), nodes=3, groups=2)
-        await cluster.start()
-        pairs = [cluster.client() for _ in range(4)]
-        await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
-        async with asyncio.timeout(60):  # wait until all nodes report support for these commands
-            await pairs[0][0].put("first", "x", ttl=1, timeout=30)
-        await scenario(cluster, [clerk for clerk, _ in pairs])
-        for clerk, controller in pairs:
-            await clerk.close()
-            await controller.close()
-
-    run(main(), seed=seed)
+from tests.support.simulated_locks import on_a_cluster
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from shardkv.diagnosis.survey import survey
 from shardkv.limits import MOVE_BUDGET_PERCENT
 from shardkv.migration.progress import RATE_SECONDS, STALL_SECONDS
 from shardkv.protocol.monitoring import SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
-from tests.simulation.test_paced_moves import (
+from tests.support.paced_moves import (
     NEW,
     OLD,
     ONE,

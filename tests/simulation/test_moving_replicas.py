@@ -16,7 +16,6 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
-from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.operator import MembersRefused
 from shardkv.admin.relocation import Relocation
@@ -28,52 +27,10 @@ from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register
 from simulator.workload import Workload, WorkloadConfig
+from tests.support.replica_moves import Operators, holds, known, until, voters
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
-COMMAND_SECONDS = 20.0
-
-
-class Operators:
-    """Operators at the command line. Each command runs in its own process."""
-
-    def __init__(self, cluster: SimCluster) -> None:
-        self._cluster = cluster
-        self._commands = 0
-
-    async def do(self, work: Callable[[Relocation], Coroutine[Any, Any, None]]) -> None:
-        """Run one command."""
-        self._commands += 1
-        name = f"operator{self._commands}"
-        transport = self._cluster.network.transport(Address(name))
-        rng = self._cluster.chance.rng(name)
-        client = ControllerClient(transport, self._cluster.controllers, rng)
-        deadline = asyncio.get_running_loop().time() + COMMAND_SECONDS
-        tell = self._cluster.observer.trace
-        try:
-            relocation = await Relocation.create(
-                client,
-                transport,
-                timeout=10.0,
-                deadline=deadline,
-                progress=lambda line: tell(f"{name}: {line}"),
-            )
-            await work(relocation)
-        finally:
-            await client.close()
-            await transport.close()
-
-    async def replace(self, old: str, new: str) -> None:
-        async def work(relocation: Relocation) -> None:
-            await relocation.apply_changes(await relocation.plan_replacement(old, new))
-
-        await self.do(work)
-
-    async def change(self, change: MemberChange) -> None:
-        await self.do(lambda relocation: relocation.apply_changes([change]))
-
-    async def transfer(self, gid: int, node: str) -> None:
-        await self.do(lambda relocation: relocation.transfer_leadership(gid, node))
 
 
 Scenario = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
@@ -118,41 +75,10 @@ def play(seed: object, scenario: Scenario, *, clients: int = 4) -> None:
     assert len(history.operations) > 10, "too few operations ran to prove anything"
 
 
-def known(cluster: SimCluster) -> bool:
-    views = [node.assembly.feed.view for node in cluster.nodes.values() if node.assembly]
-    return all(view and len(view.directory.nodes) == len(cluster.nodes) for view in views)
-
-
-async def until(condition: Callable[[], object], seconds: float, what: str) -> None:
-    loop = asyncio.get_running_loop()
-    ends = loop.time() + seconds
-    while not condition():
-        assert loop.time() < ends, f"not within {seconds:g} s: {what}"
-        await asyncio.sleep(0.05)
-
-
-def voters(cluster: SimCluster, gid: int) -> list[str]:
-    """Return the voters according to the leader, or [] during a change or without a leader."""
-    node = cluster.leader(GroupId(gid))
-    if node is None or node.host is None:
-        return []
-    core = node.host.replicas[GroupId(gid)].core
-    at = core.membership
-    if at.outgoing or at.promote or at.leaving or core.log.membership_index > core.commit:
-        return []
-    return sorted(str(member.node) for member in at.voters)
-
-
 def membership_index(cluster: SimCluster, gid: int) -> int:
     node = cluster.leader(GroupId(gid))
     assert node is not None and node.host is not None
     return node.host.replicas[GroupId(gid)].core.log.membership_index
-
-
-def holds(cluster: SimCluster, name: str) -> list[int]:
-    """Return the groups that have a replica on a node."""
-    host = cluster.nodes[name].host
-    return [] if host is None else sorted(int(record.gid) for record in host.records())
 
 
 @pytest.mark.release

@@ -8,12 +8,12 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
-from shardctrler.client import ControllerClient
 from shardkv.client import range_delete
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.protocol.range_delete_codec import FORMAT
 from shardkv.types import Put
 from simulator.cluster import SimCluster
+from tests.support.disruptions import disrupt
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 
@@ -26,20 +26,6 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
     monkeypatch.setattr(range_delete, "STEP_KEYS", 3)
     monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 40)
-
-
-async def disrupt(cluster: SimCluster, admin: ControllerClient, rng: Random) -> None:
-    """Keep moving half of the shards, and kill a leader during each migration."""
-    leaving = cluster.gids[1]
-    while True:
-        for joins in (False, True):
-            await (admin.join([cluster.joining(leaving)]) if joins else admin.leave([leaving]))
-            await asyncio.sleep(rng.uniform(0, 0.3))
-            if node := cluster.leader(rng.choice(cluster.gids)):
-                node.crash()
-                await asyncio.sleep(1.0)
-                await node.start()
-            await asyncio.sleep(1.0)
 
 
 @pytest.mark.slow

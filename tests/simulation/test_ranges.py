@@ -17,8 +17,8 @@ from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.server import ranges, read_service
 from shardkv.server.group import GroupServer
-from tests.simulation.test_weaker_reads import World, run_scenario
 from tests.support.seeds import some
+from tests.support.weaker_reads import World, run_scenario
 
 PIECES = (b"a", b"b", b"/", b"/", b"//", b"\0", b"\xff", b"\xff\xff", b"{t}", b"0")
 AWKWARD = (

@@ -12,7 +12,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.admin.relocation import Relocation
 from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
-from tests.simulation.test_growth import FIRST, OLD, POLICY, SECOND
+from tests.support.growing_cluster import FIRST, OLD, POLICY, SECOND
 from tests.support.healing_cluster import all_known, until, voters
 
 Scenario = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]

@@ -10,8 +10,8 @@ from shardctrler.replication_factor import ReplicationFactors, replication_facto
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
-from tests.simulation.test_moving_replicas import Operators
 from tests.support.healing_cluster import Clients, assert_holds_for, healer, play, until, voters
+from tests.support.replica_moves import Operators
 from tests.support.seeds import some
 
 G1 = GroupId(1)

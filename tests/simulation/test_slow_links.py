@@ -16,7 +16,7 @@ from shardkv.protocol.commands import BatchWrite, Op, Participant
 from shardkv.routing import SlotRouting
 from shardkv.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from simulator.cluster import SimCluster
-from tests.simulation.test_transactions import unlocked
+from tests.support.simulated_transactions import unlocked
 
 pytestmark = pytest.mark.slow
 

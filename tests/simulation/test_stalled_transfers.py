@@ -16,7 +16,7 @@ from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
-from tests.simulation.test_paced_moves import report_free_bytes
+from tests.support.paced_moves import report_free_bytes
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,7 @@
 """Tests that keys expire eventually, and never early, under simulated faults."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from itertools import combinations
 from typing import Any
 
@@ -11,7 +11,6 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from labrpc.sim.network import HEALTHY
 from raft.types import GroupId
-from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.leases import Lease
@@ -24,24 +23,13 @@ from shardkv.types import Put
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.ttl_checker import TtlCluster, TtlWorkload
-from tests.simulation.test_transactions import move
 from tests.support.seeds import some
+from tests.support.simulated_transactions import move
+from tests.support.simulated_ttl import run_scenario, start_cluster
 
 pytestmark = pytest.mark.slow
 
-ONE, TWO = GroupId(1), GroupId(2)
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
-
-
-async def start_cluster(
-    chance: RngStreams, *, nodes: int = 5
-) -> tuple[TtlCluster, ControllerClient]:
-    cluster = TtlCluster(chance, nodes=nodes, groups=2, nshards=6)
-    await cluster.start()
-    _, admin = cluster.client()
-    await admin.join([cluster.joining(ONE)])
-    await admin.join([cluster.joining(TWO)])
-    return cluster, admin
 
 
 def run_ttl_workload(
@@ -136,20 +124,6 @@ def test_checker_detects_injected_ttl_bugs(
 
     with pytest.raises(Unhandled, match=f"{invariant}: "):
         run_ttl_workload(0, faults=(), seconds=15.0, moves=False)
-
-
-def run_scenario(scenario: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
-    """Run a scenario with one client. No background load updates the groups' clocks."""
-
-    async def main() -> None:
-        cluster, _ = await start_cluster(RngStreams("story"))
-        clerk, _ = cluster.client()
-        with cluster.checker.watching():
-            await scenario(cluster, clerk)
-            await asyncio.sleep(40.0)
-        cluster.observer.finish()
-
-    run(main(), seed="story")
 
 
 async def renews_late(_: TtlCluster, clerk: Clerk) -> None:

@@ -21,8 +21,8 @@ from shardkv.types import KEEP, Put
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
 from simulator.ttl_checker import TtlCluster
-from tests.simulation.test_ttl import ONE, TWO, run_scenario
 from tests.support.seeds import some
+from tests.support.simulated_ttl import ONE, TWO, run_scenario
 
 Scenario = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
 GRACE_SECONDS = 6.0

@@ -49,3 +49,12 @@ LEARNS = WITHOUT_N3._replace(
     learners=(member(4, "n4"),), promote=(4,), leaving=(3,), next_id=5, own_learners=(4,)
 )
 """The healer is replacing n3 with n4."""
+
+
+def busy(name: str, share: float, **more: Any) -> NodeView:
+    return node(name)._replace(busy=share, **more)
+
+
+def at_work(*shares: float, **more: Any) -> list[GroupView]:
+    """Return groups on all three nodes that n1 leads, each using the given share of its time."""
+    return [group(at + 1, work=share, **more) for at, share in enumerate(shares)]

@@ -14,7 +14,7 @@ from shardkv.protocol.commands import BatchWrite, Chunk, Op, Prepare, Transactio
 from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
 from shardkv.types import Put
 from simulator.cluster import SimCluster
-from tests.processes.test_fenced_commands import NO_FENCED_WRITES, WRITES
+from tests.support.fenced_commands import NO_FENCED_WRITES, WRITES
 from tests.support.older_nodes import run_as_older
 from tests.support.one_node import in_virtual_time, one_node
 

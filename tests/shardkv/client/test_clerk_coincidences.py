@@ -28,7 +28,7 @@ from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
 from shardkv.protocol.reads import READ, ReadRejection
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
-from tests.shardkv.client.test_clerk_paths import KEY, Reading
+from tests.support.clerk_reads import KEY, Reading
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import FakeStore, Fate
 

@@ -49,20 +49,14 @@ from shardkv.protocol.kv import (
     decode_frame,
     encode_reply,
 )
-from shardkv.protocol.reads import (
-    READ,
-    ReadRejection,
-    ReadReply,
-    ServedRow,
-    decode_read,
-    encode_read_reply,
-)
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
+from shardkv.protocol.reads import (
+    ReadRejection,
+)
 from shardkv.types import Answer, Code, Put, Row, SessionId, Version
+from tests.support.clerk_reads import KEY, Reading
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
-
-KEY = b"key"
 
 
 class Answering(FakeStore):
@@ -779,37 +773,6 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
 
 
 # Reads on any replica
-
-
-class Reading(FakeStore):
-    """Members answer reads with their entry in `refusals`, or else from the group's state
-    machine."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.refusals: dict[str, ReadRejection] = {}
-        self.dead: set[str] = set()
-        self.silent: set[str] = set()
-
-    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        await asyncio.sleep(HOP_SECONDS)
-        if to in self.dead:
-            raise Unreachable("no connection")
-        if to in self.silent:
-            await asyncio.sleep(timeout)
-            raise Unknown("no answer in time")
-        if method != READ:
-            return await super().call(to, method, body, timeout=timeout)
-        frame = decode_read(body)
-        group = self.groups[frame.gid]
-        results: list[ServedRow | Answer | ReadRejection] = []
-        for question in frame.reads:
-            row = group.machine.get(group.rows, self.routing(question.key), question.key)
-            served = row if isinstance(row, Answer) else ServedRow(row, 1)
-            results.append(self.refusals.get(to, served))
-        return encode_read_reply(
-            ReadReply(Status.ANSWERED, group.machine.config_number, 1, tuple(results))
-        )
 
 
 def test_timed_out_stale_read_reports_replica_age() -> None:

@@ -20,8 +20,8 @@ from shardkv.protocol.reads import (
     encode_read_reply,
 )
 from shardkv.types import LOCKED, Row, Version
-from tests.shardkv.client.test_calling_thread import World
 from tests.support.processes import wait_for
+from tests.support.socket_group import World
 
 FROM_FOLLOWER = ServedRow(Row(b"follower", Version(1)), 1)
 

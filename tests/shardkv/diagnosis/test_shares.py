@@ -25,7 +25,7 @@ from shardkv.healing.planner import Plan
 from shardkv.healing.step_types import AbortChange, MoveShards, describe
 from shardkv.protocol.admin import BalanceReport, MemberStatus, NodeStatus, ShardStatus
 from shardkv.protocol.monitoring import Activity, Moves, NodeDisk, NodeProgress
-from tests.shardkv.http.test_cluster import node, replica
+from tests.support.status_reports import node, replica
 
 MEMBERS = {1: ("n1", "n2", "n3"), 2: ("n2", "n3", "n4")}
 

@@ -12,7 +12,6 @@ from shardkv.healing.cluster_view import (
     GroupView,
     HealPolicy,
     Health,
-    NodeView,
     node_health,
 )
 from shardkv.healing.context import PlanningContext
@@ -33,6 +32,8 @@ from tests.support.planner_views import (
     POLICY,
     WIPED,
     WITHOUT_N3,
+    at_work,
+    busy,
     cluster,
     group,
     member,
@@ -275,18 +276,9 @@ def test_planner_chooses_expected_step(view: ClusterView, step: HealingStep | No
         assert describe(step)
 
 
-def busy(name: str, share: float, **more: Any) -> NodeView:
-    return node(name)._replace(busy=share, **more)
-
-
 CALM = tuple(busy(name, 0.1) for name in ("n1", "n2", "n3"))
 FULL = (busy("n1", 0.9), *CALM[1:])
 """n1 is saturated."""
-
-
-def at_work(*shares: float, **more: Any) -> list[GroupView]:
-    """Return groups on all three nodes that n1 leads, each using the given share of its time."""
-    return [group(at + 1, work=share, **more) for at, share in enumerate(shares)]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 from labrpc.sim.loop import run
 from shardkv.recovery.service import SUPERSEDED, RecoveryService
-from tests.raft.test_host_edges import SHORT_LOGS, begin_install, behind, three
 from tests.support.hosts import GID
+from tests.support.raft_hosts import SHORT_LOGS, begin_install, behind, three
 
 
 @pytest.mark.slow

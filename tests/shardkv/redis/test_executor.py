@@ -2,9 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
 from shardkv.redis.executor import CommandExecutor
-
-
-def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(*args: Any, **more: Any) -> None:
-        asyncio.run(test(*args, **more))
-
-    return run
+from tests.support.redis_scenarios import in_loop
 
 
 @asynccontextmanager

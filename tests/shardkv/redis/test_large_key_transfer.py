@@ -26,7 +26,6 @@ from shardkv.redis.commands import keys
 from shardkv.redis.segment_export import SegmentExporter
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
-from tests.simulation.test_backup import keys_in
 from tests.support import redis_cluster
 from tests.support.clerks import on_the_loop
 from tests.support.memory_backups import MemorySink
@@ -44,6 +43,7 @@ from tests.support.redis_large import (
     tiny,  # noqa: F401
 )
 from tests.support.seeds import some
+from tests.support.simulated_backups import keys_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
 Row = tuple[bytes, bytes]

@@ -20,9 +20,8 @@ from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.script_frames import RowRequest
 from shardkv.redis.script_rows import ScriptRows
-from tests.shardkv.redis.test_executor import in_loop
-from tests.shardkv.redis.test_scripts import no_rows
 from tests.support.redis_keys import format_reply
+from tests.support.redis_scenarios import in_loop, no_rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 

@@ -19,15 +19,12 @@ from shardkv.redis.listener import serving
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, format_reply
+from tests.support.redis_scenarios import no_rows
 from tests.support.redis_wire import is_error, real_server, wired
 
 
 def evaluated(store: Keys, script: str, *args: str, keys: int = 0) -> str:
     return format_reply(store.ask(b"EVAL", script.encode(), b"%d" % keys, *map(str.encode, args)))
-
-
-async def no_rows(names: object) -> Any:
-    raise AssertionError(f"unexpected request for {names}")
 
 
 async def run_script(user: scripts.Scripts) -> None:

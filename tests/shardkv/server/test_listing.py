@@ -5,8 +5,6 @@ from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -18,21 +16,18 @@ from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
 from shardkv.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
-from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import (
     LIST_ROWS_MAX,
     ListEntry,
-    ListFrame,
-    ListReply,
-    ShardCursor,
     ShardPage,
 )
 from shardkv.server import reads as server_lists
-from shardkv.server.reads import SmallestKeys, serve_list
+from shardkv.server.reads import SmallestKeys
 from shardkv.statemachine.rows import RowDamaged, encode_row
 from shardkv.types import Version
-from tests.support.stores import S0, A, Group, configures, put
+from tests.support.listing_replies import answered
+from tests.support.stores import A, Group, configures, put
 
 SHARDS = 8
 MANY = 10**9
@@ -147,28 +142,6 @@ def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: 
 
     seen = [row for row in store.all if least.has_more(store.shards[row.key]) is not None]
     assert list(taken) == seen[: len(taken)] != []
-
-
-def answered(group: Group, **asked: Any) -> ListReply:
-    """Return the reply of a replica that is fresh enough for a stale read."""
-    replica = SimpleNamespace(
-        age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)
-    )
-    server = SimpleNamespace(
-        machine=group.machine,
-        incoming=None,
-        refresh_config=lambda number: None,
-        replica=replica,
-        rsm=SimpleNamespace(stop_reason=None),
-    )
-    frame = ListFrame(
-        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NO_MARK),)
-    )
-
-    async def main() -> ListReply:
-        return await serve_list(server, frame._replace(**asked))  # type: ignore[arg-type]
-
-    return run(main())
 
 
 def test_server_caps_page_rows_and_bytes() -> None:

@@ -16,7 +16,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.lists import ShardCursor, ShardPage
 from shardkv.types import LOCKED, Code, SessionId
-from tests.shardkv.server.test_listing import answered
+from tests.support.listing_replies import answered
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
 
 KEYS = [b"k%02d" % number for number in range(24)]

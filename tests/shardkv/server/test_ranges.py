@@ -21,7 +21,7 @@ from shardkv.server import ranges
 from shardkv.server.ranges import EntryMerge, serve_count, serve_range
 from shardkv.statemachine.rows import encode_row
 from shardkv.types import LOCKED, Version
-from tests.shardkv.server.test_listing import S0, A, Group, configures, put
+from tests.support.stores import S0, A, Group, configures, put
 
 
 class CountingReader:

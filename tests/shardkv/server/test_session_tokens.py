@@ -17,7 +17,7 @@ from shardkv.protocol.kv import Frame, Get, Proposal, Reply
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.types import DONE
-from tests.shardkv.statemachine.test_machine_recovery import NEW, renamed
+from tests.support.recovered_machines import NEW, renamed
 from tests.support.stores import S0, A, B, Group, History, configure, put
 
 NSHARDS = 4

@@ -17,11 +17,11 @@ from raft.types import GroupId, Index
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import Command
 from shardkv.statemachine.store_machine import StoreMachine
-from tests.shardkv.client.txn.test_cross_group_model import run as over_groups
-from tests.shardkv.migration.test_migration_model import NSHARDS, World
-from tests.shardkv.statemachine.test_transaction_model import run as within_groups
+from tests.support.cross_group_model import run as over_groups
 from tests.support.memory_rows import MemoryRows
+from tests.support.migration_model import NSHARDS, World
 from tests.support.seeds import some
+from tests.support.transaction_model import run as within_groups
 
 Log = Sequence[Sequence[Command]]
 Outcome = tuple[list[bytes], list[tuple[bytes, bytes | None]]]

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from raft.disk.overlay import Overlay
-from raft.types import GroupId, GroupUuid
+from raft.types import GroupUuid
 from shardctrler.codec import encode_config
 from shardctrler.machine import SESSIONS_SKIPPED
-from shardctrler.types import NO_GROUP, ConfigNumber, GroupInfo, ShardConfig, ShardId
+from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig, ShardId
 from shardkv.backup.restore import rewrite_group
 from shardkv.migration.plan import ConfirmTakeover, Pull, due_steps
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
@@ -31,6 +31,7 @@ from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.statemachine.phases import Phase
 from shardkv.types import ABSENT, DONE, NO_COPY, Answer, Code, SessionId, Version
+from tests.support.recovered_machines import NEW, OLD, given_up, renamed
 from tests.support.stores import (
     S0,
     S1,
@@ -48,17 +49,6 @@ from tests.support.stores import (
 )
 
 N2, N3 = ConfigNumber(2), ConfigNumber(3)
-OLD, NEW = GroupUuid(bytes([A]) * 16), GroupUuid(b"n" * 16)
-
-
-def renamed(config: ShardConfig) -> ShardConfig:
-    """Return the configuration after `config`, in which group A has a new UUID."""
-    return replace(
-        config,
-        number=ConfigNumber(config.number + 1),
-        groups={**config.groups, A: GroupInfo(NEW, ())},
-        previous=tuple(config.holder(s) for s in range(len(config.shards))),  # type: ignore[arg-type]
-    )
 
 
 def test_recovered_group_serves_only_once_a_config_has_its_uuid() -> None:
@@ -109,33 +99,6 @@ def test_replica_with_the_old_uuid_stops_serving_after_recovery() -> None:
     group.apply(configure(renamed(history.configs[-1])))
 
     assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (2,))
-
-
-def given_up(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig:
-    """Return the configuration after `config` that abandons a group. With `s0=1`, group 1 keeps
-    shard 0. The other shards go to C."""
-    holders = {int(name[1:]): gid for name, gid in kept.items()}
-    shards, previous, lost = list[GroupId](), list[GroupId](), list[ShardId]()
-    for number, owner in enumerate(config.shards):
-        shard = ShardId(number)
-        if owner != gone:
-            shards.append(owner)
-            previous.append(config.holder(shard))
-            continue
-        holder = holders.get(shard, NO_GROUP)
-        shards.append(holder or C)
-        previous.append(holder)
-        lost += [] if holder else [shard]
-    groups = {gid: info for gid, info in config.groups.items() if gid != gone}
-    groups.setdefault(C, GroupInfo(GroupUuid(bytes([C]) * 16), ()))
-    return ShardConfig(
-        ConfigNumber(config.number + 1),
-        tuple(shards),
-        groups,
-        tuple(previous),
-        abandoned=(gone,),
-        lost=tuple(lost),
-    )
 
 
 def abandoned(config: ShardConfig, *, arriving: bool) -> AbandonTransfer:

@@ -16,11 +16,11 @@ from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardkv.protocol.command_codec import encode
 from shardkv.statemachine.store_machine import StoreMachine
-from tests.shardkv.client.txn.test_cross_group_model import run as over_groups
-from tests.shardkv.migration.test_migration_model import NSHARDS, World
-from tests.shardkv.migration.test_migration_model import run as moved
-from tests.shardkv.statemachine.test_transaction_model import run as transacted
+from tests.support.cross_group_model import run as over_groups
 from tests.support.memory_rows import MemoryRows
+from tests.support.migration_model import NSHARDS, World
+from tests.support.migration_model import run as moved
+from tests.support.transaction_model import run as transacted
 from tests.support.versions import FIRST, SECOND, THIRD, version_of
 
 ROOT = Path(__file__).parents[3]

@@ -41,7 +41,7 @@ from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.statemachine.transaction_table import PreparedPart, TransactionTable
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
-from tests.shardkv.migration.test_migration_model import (
+from tests.support.migration_model import (
     ELSEWHERE,
     GIDS,
     KEYS,
@@ -52,9 +52,9 @@ from tests.shardkv.migration.test_migration_model import (
     play,
     seen_in,
 )
-from tests.shardkv.statemachine.test_transaction_model import COUNTER, Shop, added, is_true
 from tests.support.seeds import some
 from tests.support.stores import Group
+from tests.support.transaction_model import COUNTER, Shop, added, is_true
 
 pytestmark = pytest.mark.slow
 

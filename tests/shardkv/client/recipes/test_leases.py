@@ -13,7 +13,7 @@ from shardkv.client.recipes import leases
 from shardkv.client.recipes.leases import HeldKeys, Lease
 from shardkv.errors import Unavailable
 from shardkv.types import Version
-from tests.shardkv.client.recipes.test_files_model import Keys
+from tests.support.recipe_store import Keys
 
 TTL = 20.0
 

@@ -6,7 +6,7 @@ import pytest
 from flask.testing import FlaskClient
 
 import shardkv
-from tests.shardkv.test_web_examples import example
+from tests.support.web_examples import example
 
 URL = "https://example.org/"
 
