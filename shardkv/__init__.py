@@ -142,174 +142,92 @@ if TYPE_CHECKING:
     from shardkv.types import Version as KeyVersion
     from shardkv.util.pem import Pem
 
-__all__ = [
-    # Clients
-    "open",
-    "connect",
-    "aio",
-    "Store",
-    "TlsFiles",
-    "Pem",
-    # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts.
-    "View",
-    "ViewWatch",
-    "Transaction",
-    "TransactionView",
-    "Lock",
-    "HeldLock",
-    "Lease",
-    "Watch",
-    "Cache",
-    "Files",
-    "FileReader",
-    "FileWriter",
-    # Arguments
-    "Put",
-    "Append",
-    "Delete",
-    "Add",
-    "BatchOperation",
-    "TxnWrite",
-    "Version",
-    "Value",
-    "AtLeast",
-    "TxnCheck",
-    "KEEP",
-    "Keep",
-    "Codec",
-    "Consistency",
-    "ReadSession",
-    "IdempotencyKey",
-    # Results
-    "Row",
-    "RowWithTtl",
-    "KeyVersion",
-    "ShardId",
-    "TxnResult",
-    "ListEntry",
-    "ListPage",
-    "ViewPage",
-    "ViewChange",
-    "HotKey",
-    "HotReport",
-    "HotShard",
-    "KeyUsage",
-    "PrefixUsage",
-    "ShardUsage",
-    "UsageReport",
-    "Change",
-    "Holder",
-    "FileInfo",
-    "ImportResult",
-    "ExportResult",
-    # Errors
-    "ShardKVError",
-    "BatchCount",
-    "BatchTooLong",
-    "CheckFailed",
-    "Closed",
-    "ClusterMismatch",
-    "ConfigError",
-    "DataUnusable",
-    "DecodeError",
-    "DiskFull",
-    "EncodeError",
-    "FileDamaged",
-    "FileError",
-    "FileExists",
-    "FileNotWritten",
-    "FileReplaced",
-    "Forked",
-    "IdempotencyKeyReused",
-    "IncompatibleCluster",
-    "InvalidArgument",
-    "InvalidCredentials",
-    "IsAFile",
-    "KeyEmpty",
-    "KeyTooLong",
-    "LockLost",
-    "LockTimeout",
-    "MalformedFile",
-    "NoSuchFile",
-    "NotAFile",
-    "NotANumber",
-    "NotEnoughReplicas",
-    "NotOneShard",
-    "OutcomeUnknown",
-    "Overloaded",
-    "PermissionDenied",
-    "StoreInUse",
-    "TooManyIdempotencyKeys",
-    "TokenExpired",
-    "TooManyLogins",
-    "TooStale",
-    "TransactionCount",
-    "TransactionTooLong",
-    "TtlOutOfRange",
-    "Unauthenticated",
-    "Unavailable",
-    "ValueTooLong",
-    "VersionMismatch",
-    "VersionOutOfRange",
-    # Older names of the classes above
-    "Living",
-    "Done",
-    "Listed",
-    "NamesFull",
-    "RequestNameReused",
-    "NotAllowed",
-    "NotLoggedIn",
-    "__version__",
-]
+# Type checkers read only literal additions to `__all__`, and the imports above.
+__all__: list[str] = []
+_ORIGINS: dict[str, str] = {}
+"""The module that provides each exported name at run time."""
+_NAME_IN_MODULE = {"KeyVersion": "Version"}
 
-_EXPORTS = {
-    "shardctrler.types": "ShardId",
-    "shardkv.client.blocking": "Transaction",
-    "shardkv.client.discovery": "ClusterMismatch",
-    "shardkv.client.engine.read_session": "ReadSession",
-    "shardkv.client.listing": "ListPage",
-    "shardkv.client.recipes.blocking_files": "Files FileReader FileWriter",
-    "shardkv.client.recipes.blocking_cache": "Cache",
-    "shardkv.client.recipes.files": "FileInfo",
-    "shardkv.client.recipes.blocking_leases": "Lease",
-    "shardkv.client.recipes.blocking_locks": "HeldLock Lock",
-    "shardkv.client.usage_reports": (
-        "HotKey HotReport HotShard KeyUsage PrefixUsage ShardUsage UsageReport"
-    ),
-    "shardkv.client.views.blocking_view": "TransactionView View ViewWatch",
-    "shardkv.client.views.codecs": "Codec",
-    "shardkv.client.views.records": "ViewChange ViewPage",
-    "shardkv.client.blocking_watches": "Watch",
-    "shardkv.codec_errors": "DecodeError EncodeError",
-    "shardkv.consistency": "Consistency",
-    "shardkv.coordination": "Change Holder",
-    "shardkv.errors": "BatchCount BatchTooLong CheckFailed Closed DataUnusable DiskFull Forked "
-    "IncompatibleCluster InvalidArgument KeyEmpty KeyTooLong LockLost LockTimeout NamesFull "
-    "NotAllowed NotANumber NotEnoughReplicas NotLoggedIn NotOneShard OutcomeUnknown Overloaded "
-    "RequestNameReused ShardKVError StoreInUse TooManyLogins TooStale TransactionCount "
-    "TransactionTooLong TokenExpired TtlOutOfRange Unavailable ValueTooLong VersionMismatch "
-    "VersionOutOfRange IdempotencyKeyReused InvalidCredentials "
-    "PermissionDenied TooManyIdempotencyKeys Unauthenticated",
-    "shardkv.file_errors": "FileDamaged FileError FileExists FileNotWritten "
-    "FileReplaced IsAFile NoSuchFile NotAFile",
-    "shardkv.interchange.rows": "ExportResult ImportResult MalformedFile",
-    "shardkv.protocol.commands": "IdempotencyKey",
-    "shardkv.protocol.lists": "Listed ListEntry",
-    "shardkv.settings.tls": "TlsFiles",
-    "shardkv.settings.values": "ConfigError",
-    "shardkv.sync": "Store connect open",
-    "shardkv.transactions": "Add AtLeast Done TxnCheck TxnResult TxnWrite Value Version",
-    "shardkv.types": "KEEP Append BatchOperation Delete Keep KeyVersion=Version Living Put Row "
-    "RowWithTtl",
-    "shardkv.util.pem": "Pem",
-}
-"""The names that each module provides, as `Name` or `PublicName=NameInTheModule`. This repeats the
-imports above for use at run time."""
-_ORIGINS = {
-    entry.partition("=")[0]: (module, entry.rpartition("=")[2])
-    for module, entries in _EXPORTS.items()
-    for entry in entries.split()
-}
+
+def _provided_by(module: str) -> None:
+    """Record the module of the names that were added to `__all__` since the previous call."""
+    _ORIGINS.update(dict.fromkeys(__all__[len(_ORIGINS) :], module))
+
+
+__all__ += ["ShardId"]
+_provided_by("shardctrler.types")
+__all__ += ["Transaction"]
+_provided_by("shardkv.client.blocking")
+__all__ += ["Watch"]
+_provided_by("shardkv.client.blocking_watches")
+__all__ += ["ClusterMismatch"]
+_provided_by("shardkv.client.discovery")
+__all__ += ["ReadSession"]
+_provided_by("shardkv.client.engine.read_session")
+__all__ += ["ListPage"]
+_provided_by("shardkv.client.listing")
+__all__ += ["Cache"]
+_provided_by("shardkv.client.recipes.blocking_cache")
+__all__ += ["FileReader", "FileWriter", "Files"]
+_provided_by("shardkv.client.recipes.blocking_files")
+__all__ += ["Lease"]
+_provided_by("shardkv.client.recipes.blocking_leases")
+__all__ += ["HeldLock", "Lock"]
+_provided_by("shardkv.client.recipes.blocking_locks")
+__all__ += ["FileInfo"]
+_provided_by("shardkv.client.recipes.files")
+__all__ += ["HotKey", "HotReport", "HotShard", "KeyUsage", "PrefixUsage", "ShardUsage"]
+__all__ += ["UsageReport"]
+_provided_by("shardkv.client.usage_reports")
+__all__ += ["TransactionView", "View", "ViewWatch"]
+_provided_by("shardkv.client.views.blocking_view")
+__all__ += ["Codec"]
+_provided_by("shardkv.client.views.codecs")
+__all__ += ["ViewChange", "ViewPage"]
+_provided_by("shardkv.client.views.records")
+__all__ += ["DecodeError", "EncodeError"]
+_provided_by("shardkv.codec_errors")
+__all__ += ["Consistency"]
+_provided_by("shardkv.consistency")
+__all__ += ["Change", "Holder"]
+_provided_by("shardkv.coordination")
+__all__ += ["BatchCount", "BatchTooLong", "CheckFailed", "Closed", "DataUnusable", "DiskFull"]
+__all__ += ["Forked", "IdempotencyKeyReused", "IncompatibleCluster", "InvalidArgument"]
+__all__ += ["InvalidCredentials", "KeyEmpty", "KeyTooLong", "LockLost", "LockTimeout", "NotANumber"]
+__all__ += ["NotEnoughReplicas", "NotOneShard", "OutcomeUnknown", "Overloaded", "PermissionDenied"]
+__all__ += ["ShardKVError", "StoreInUse", "TokenExpired", "TooManyIdempotencyKeys", "TooManyLogins"]
+__all__ += ["TooStale", "TransactionCount", "TransactionTooLong", "TtlOutOfRange"]
+__all__ += ["Unauthenticated", "Unavailable", "ValueTooLong", "VersionMismatch"]
+__all__ += ["VersionOutOfRange"]
+__all__ += ["NamesFull", "NotAllowed", "NotLoggedIn", "RequestNameReused"]  # older names
+_provided_by("shardkv.errors")
+__all__ += ["FileDamaged", "FileError", "FileExists", "FileNotWritten", "FileReplaced", "IsAFile"]
+__all__ += ["NoSuchFile", "NotAFile"]
+_provided_by("shardkv.file_errors")
+__all__ += ["ExportResult", "ImportResult", "MalformedFile"]
+_provided_by("shardkv.interchange.rows")
+__all__ += ["IdempotencyKey"]
+_provided_by("shardkv.protocol.commands")
+__all__ += ["ListEntry"]
+__all__ += ["Listed"]  # older name
+_provided_by("shardkv.protocol.lists")
+__all__ += ["TlsFiles"]
+_provided_by("shardkv.settings.tls")
+__all__ += ["ConfigError"]
+_provided_by("shardkv.settings.values")
+__all__ += ["Store", "connect", "open"]
+_provided_by("shardkv.sync")
+__all__ += ["Add", "AtLeast", "TxnCheck", "TxnResult", "TxnWrite", "Value", "Version"]
+__all__ += ["Done"]  # older name
+_provided_by("shardkv.transactions")
+__all__ += ["Append", "BatchOperation", "Delete", "KEEP", "Keep", "KeyVersion", "Put", "Row"]
+__all__ += ["RowWithTtl"]
+__all__ += ["Living"]  # older name
+_provided_by("shardkv.types")
+__all__ += ["Pem"]
+_provided_by("shardkv.util.pem")
+__all__ += ["aio", "__version__"]
+
 _MODULES = (
     *("aio", "consistency", "coordination", "errors", "file_errors", "limits", "routing", "sync"),
     *("transactions", "types"),
@@ -325,8 +243,7 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
         if name in _MODULES or name in _PACKAGES:
             return _load_and_bind(f"shardkv.{name}")
         if name in _ORIGINS:
-            module, attribute = _ORIGINS[name]
-            return getattr(_load_and_bind(module), attribute)
+            return getattr(_load_and_bind(_ORIGINS[name]), _NAME_IN_MODULE.get(name, name))
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
 
 
@@ -337,7 +254,8 @@ def _load_and_bind(module: str) -> object:
     evaluate `except shardkv.Closed`.
     """
     loaded = _load(module)
-    for name, (provider, attribute) in _ORIGINS.items():
+    for name, provider in _ORIGINS.items():
+        attribute = _NAME_IN_MODULE.get(name, name)
         available = getattr(_sys.modules.get(provider), "__dict__", {})
         if attribute in available:
             globals().setdefault(name, available[attribute])  # The program may have patched it.

@@ -16,6 +16,9 @@ from tests.formats.python_api import annotated_types, functions, is_ours, member
 from tests.support.processes import ROOT
 
 EXPORTS = exports()
+OLDER_NAMES = {
+    "Living", "Done", "Listed", "NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn",
+}  # fmt: skip
 
 
 def test_public_signatures_mention_only_exported_types() -> None:
@@ -80,11 +83,10 @@ def test_type_checkers_see_the_asyncio_classes_that_programs_get() -> None:
 
 
 def test_classes_print_under_their_documented_names() -> None:
-    older = shardkv.__all__[shardkv.__all__.index("Living") :]
     renamed = {
         name: value.__name__
         for name, value in EXPORTS.items()
-        if inspect.isclass(value) and (own := name.rpartition(".")[2]) not in older
+        if inspect.isclass(value) and (own := name.rpartition(".")[2]) not in OLDER_NAMES
         if value.__name__ != own
     }
 
