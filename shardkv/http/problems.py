@@ -8,37 +8,11 @@ nothing about an internal error.
 import json
 from typing import Final
 
-from shardctrler.errors import (
-    ChangeRefused,
-    ConfigChanged,
-    ShardCtrlerError,
-)
-from shardctrler.errors import OutcomeUnknown as ChangeUnknown
-from shardkv.errors import (
-    BatchTooLong,
-    CheckFailed,
-    DiskFull,
-    IdempotencyKeyReused,
-    InvalidArgument,
-    InvalidCredentials,
-    KeyTooLong,
-    NotANumber,
-    NotEnoughReplicas,
-    OutcomeUnknown,
-    Overloaded,
-    PermissionDenied,
-    SequenceReused,
-    ShardKVError,
-    TooManyIdempotencyKeys,
-    TransactionTooLong,
-    Unauthenticated,
-    ValueTooLong,
-    VersionMismatch,
-    WindowFull,
-)
-from shardkv.file_errors import FileDamaged, FileExists, IsAFile, NoSuchFile, NotAFile
+from shardctrler.errors import ShardCtrlerError
+from shardkv import errors
+from shardkv.errors import ShardKVError
 from shardkv.http.limits import RETRY_SECONDS
-from shardkv.node.error_types import error_type
+from shardkv.node.error_types import error_row
 
 MEDIA_TYPE: Final = "application/problem+json"
 IDEMPOTENCY_RETRY_SECONDS: Final = 60.0
@@ -175,53 +149,34 @@ def problem_of(error: Problem | ShardKVError | ShardCtrlerError) -> Problem:
     """
     if isinstance(error, Problem):
         return error
-    problem = _problem_of(error)
+    name, status, _ = error_row(error)
+    text = str(error)
+    if status == 413:
+        text += f"; {USE_FILES_HINT}"
+    elif name == "outcome-unknown":
+        text += "; check whether it was applied before retrying"
+    problem = Problem(status, name, text, _error_headers(error, status))
     if isinstance(error, ShardKVError):
         problem.operation, problem.deleted = error.operation, error.deleted
+    if isinstance(error, errors.CheckFailed):
+        problem.check = error.check
     return problem
 
 
-def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
-    name, text = error_type(error), str(error)
+def _error_headers(error: Exception, status: int) -> tuple[tuple[bytes, bytes], ...]:
+    """Return the headers that tell the client when to retry or how to authenticate."""
     match error:
-        case ValueTooLong() | BatchTooLong() | TransactionTooLong():
-            return Problem(413, name, f"{text}; {USE_FILES_HINT}")
-        case CheckFailed():
-            return Problem(412, name, text, check=error.check)
-        case KeyTooLong() if error.operation is None:
-            return Problem(414, name, text)
-        case InvalidArgument():
-            return Problem(400, name, text)
-        case NotANumber() | IsAFile() | NotAFile() | IdempotencyKeyReused() | SequenceReused():
-            return Problem(409, name, text)
-        case NoSuchFile():
-            return Problem(404, name, text)
-        case FileExists() | VersionMismatch():
-            return Problem(412, name, text)
-        case FileDamaged():
-            return Problem(500, name, text)
-        case DiskFull():
-            return Problem(507, name, text)
-        case Overloaded():
-            return Problem(429, name, text, retry_after(error.retry_seconds))
-        case TooManyIdempotencyKeys():
-            return Problem(429, name, text, retry_after(IDEMPOTENCY_RETRY_SECONDS))
-        case WindowFull():
-            return Problem(429, name, text, retry_after())
-        case NotEnoughReplicas():
-            return Problem(504, name, text)
-        case OutcomeUnknown() | ChangeUnknown():
-            return Problem(504, name, f"{text}; check whether it was applied before retrying")
-        case InvalidCredentials():
-            return Problem(401, name, text, _INVALID_TOKEN)
-        case Unauthenticated():
-            return Problem(401, name, text, AUTH_CHALLENGE)
-        case PermissionDenied():
-            return Problem(403, name, text, _INSUFFICIENT_SCOPE)
-        case ConfigChanged() | ChangeRefused():
-            return Problem(409, name, text)
-        case _:
-            return Problem(503, name, text, retry_after())
+        case errors.Overloaded():
+            return retry_after(error.retry_seconds)
+        case errors.TooManyIdempotencyKeys():
+            return retry_after(IDEMPOTENCY_RETRY_SECONDS)
+        case errors.InvalidCredentials():
+            return _INVALID_TOKEN
+        case errors.Unauthenticated():
+            return AUTH_CHALLENGE
+        case errors.PermissionDenied():
+            return _INSUFFICIENT_SCOPE
+    return retry_after() if status in (429, 503) else ()
 
 
 def key_not_found() -> Problem:

@@ -1,47 +1,65 @@
-"""The stable names of errors, which the HTTP and gRPC APIs report for programs to branch on."""
+"""How the HTTP and gRPC APIs report each error: a stable name to branch on, and a status."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from shardctrler import errors as controller
 from shardkv import errors, file_errors
 
-_TYPES: Final[dict[type, str]] = {
-    errors.InvalidArgument: "bad-request",
-    errors.KeyTooLong: "key-too-long",
-    errors.ValueTooLong: "value-too-long",
-    errors.BatchTooLong: "batch-too-long",
-    errors.TransactionTooLong: "transaction-too-long",
-    errors.NotOneShard: "not-one-shard",
-    errors.VersionMismatch: "version-mismatch",
-    errors.CheckFailed: "check-failed",
-    errors.NotANumber: "not-a-number",
-    errors.IdempotencyKeyReused: "idempotency-key-reused",
-    errors.SequenceReused: "request-id-reused",
-    errors.TooManyIdempotencyKeys: "too-many-idempotency-keys",
-    errors.Overloaded: "overloaded",
-    errors.WindowFull: "overloaded",
-    errors.DiskFull: "disk-full",
-    errors.OutcomeUnknown: "outcome-unknown",
-    errors.NotEnoughReplicas: "not-enough-replicas",
-    errors.PermissionDenied: "not-allowed",
-    errors.Unauthenticated: "login-required",
-    errors.InvalidCredentials: "wrong-login",
-    errors.TokenExpired: "token-expired",
-    errors.TooManyLogins: "too-many-logins",
-    file_errors.IsAFile: "is-a-file",
-    file_errors.NotAFile: "not-a-file",
-    file_errors.NoSuchFile: "key-not-found",
-    file_errors.FileExists: "version-mismatch",
-    file_errors.FileDamaged: "file-damaged",
-    controller.OutcomeUnknown: "outcome-unknown",
-    controller.ConfigChanged: "configuration-changed",
-    controller.ChangeRefused: "change-refused",
+
+class ErrorRow(NamedTuple):
+    """The name, HTTP status and gRPC status code of an error."""
+
+    name: str
+    http_status: int
+    grpc_code: str
+
+
+_ROWS: Final[dict[type, ErrorRow]] = {
+    errors.InvalidArgument: ErrorRow("bad-request", 400, "INVALID_ARGUMENT"),
+    errors.KeyTooLong: ErrorRow("key-too-long", 414, "INVALID_ARGUMENT"),
+    errors.ValueTooLong: ErrorRow("value-too-long", 413, "INVALID_ARGUMENT"),
+    errors.BatchTooLong: ErrorRow("batch-too-long", 413, "INVALID_ARGUMENT"),
+    errors.TransactionTooLong: ErrorRow("transaction-too-long", 413, "INVALID_ARGUMENT"),
+    # With another shard count, the keys might share a shard.
+    errors.NotOneShard: ErrorRow("not-one-shard", 400, "FAILED_PRECONDITION"),
+    errors.VersionMismatch: ErrorRow("version-mismatch", 412, "FAILED_PRECONDITION"),
+    errors.CheckFailed: ErrorRow("check-failed", 412, "FAILED_PRECONDITION"),
+    errors.NotANumber: ErrorRow("not-a-number", 409, "FAILED_PRECONDITION"),
+    errors.IdempotencyKeyReused: ErrorRow("idempotency-key-reused", 409, "FAILED_PRECONDITION"),
+    errors.SequenceReused: ErrorRow("request-id-reused", 409, "FAILED_PRECONDITION"),
+    errors.TooManyIdempotencyKeys: ErrorRow("too-many-idempotency-keys", 429, "RESOURCE_EXHAUSTED"),
+    errors.Overloaded: ErrorRow("overloaded", 429, "RESOURCE_EXHAUSTED"),
+    errors.WindowFull: ErrorRow("overloaded", 429, "UNAVAILABLE"),
+    errors.DiskFull: ErrorRow("disk-full", 507, "RESOURCE_EXHAUSTED"),
+    errors.OutcomeUnknown: ErrorRow("outcome-unknown", 504, "DEADLINE_EXCEEDED"),
+    errors.NotEnoughReplicas: ErrorRow("not-enough-replicas", 504, "DEADLINE_EXCEEDED"),
+    errors.PermissionDenied: ErrorRow("not-allowed", 403, "PERMISSION_DENIED"),
+    errors.Unauthenticated: ErrorRow("login-required", 401, "UNAUTHENTICATED"),
+    errors.InvalidCredentials: ErrorRow("wrong-login", 401, "UNAUTHENTICATED"),
+    errors.TokenExpired: ErrorRow("token-expired", 401, "UNAUTHENTICATED"),
+    errors.TooManyLogins: ErrorRow("too-many-logins", 429, "RESOURCE_EXHAUSTED"),
+    file_errors.IsAFile: ErrorRow("is-a-file", 409, "FAILED_PRECONDITION"),
+    file_errors.NotAFile: ErrorRow("not-a-file", 409, "FAILED_PRECONDITION"),
+    file_errors.NoSuchFile: ErrorRow("key-not-found", 404, "NOT_FOUND"),
+    file_errors.FileExists: ErrorRow("version-mismatch", 412, "FAILED_PRECONDITION"),
+    file_errors.FileDamaged: ErrorRow("file-damaged", 500, "FAILED_PRECONDITION"),
+    controller.OutcomeUnknown: ErrorRow("outcome-unknown", 504, "DEADLINE_EXCEEDED"),
+    controller.ConfigChanged: ErrorRow("configuration-changed", 409, "FAILED_PRECONDITION"),
+    controller.ChangeRefused: ErrorRow("change-refused", 409, "FAILED_PRECONDITION"),
 }
-"""Wire format: clients compare these names. A subclass that is not listed has its parent's."""
+"""Wire format: clients compare these names. A subclass that is not listed has its parent's row."""
+
+
+def error_row(error: errors.ShardKVError | controller.ShardCtrlerError) -> ErrorRow:
+    """Return how to report an error."""
+    if isinstance(error, errors.KeyTooLong) and error.operation is not None:
+        return _ROWS[errors.InvalidArgument]  # Over HTTP, 414 means that the URL is too long.
+    default = ErrorRow(
+        "unavailable", 503, "UNAVAILABLE" if error.retriable else "FAILED_PRECONDITION"
+    )
+    return next((_ROWS[kind] for kind in type(error).__mro__ if kind in _ROWS), default)
 
 
 def error_type(error: errors.ShardKVError | controller.ShardCtrlerError) -> str:
     """Return the name of an error, such as `version-mismatch`."""
-    if isinstance(error, errors.KeyTooLong) and error.operation is not None:
-        return "bad-request"  # Over HTTP, `key-too-long` means that the URL is too long.
-    return next((_TYPES[kind] for kind in type(error).__mro__ if kind in _TYPES), "unavailable")
+    return error_row(error).name

@@ -32,28 +32,13 @@ from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ALL, ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
-from shardkv.errors import (
-    Closed,
-    DiskFull,
-    InvalidArgument,
-    NotOneShard,
-    OutcomeUnknown,
-    Overloaded,
-    PermissionDenied,
-    ShardKVError,
-    TooManyIdempotencyKeys,
-    Unauthenticated,
-    Unavailable,
-    ValueTooLong,
-    VersionMismatch,
-)
-from shardkv.file_errors import NoSuchFile
+from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable, ValueTooLong
 from shardkv.limits import MIB, PAGE_ROWS_MAX
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
-from shardkv.node.error_types import error_type
+from shardkv.node.error_types import error_row, error_type
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
@@ -710,30 +695,11 @@ def _with_error_type(failure: RpcError, name: str) -> RpcError:
 
 def _transport_error(error: ShardKVError) -> RpcError:
     """Return the transport error, with its gRPC status code, that corresponds to a store error."""
-    match error:
-        case NotOneShard():  # with another shard count, the keys might share a shard
-            return Refused("FAILED_PRECONDITION", str(error))
-        case ValueTooLong():
-            return Refused(
-                "INVALID_ARGUMENT",
-                f"{error}; for larger values use PutFile, or PUT /files/KEY over HTTP",
-            )
-        case Unauthenticated():
-            return Refused("UNAUTHENTICATED", str(error))
-        case PermissionDenied():
-            return Refused("PERMISSION_DENIED", str(error))
-        case InvalidArgument():
-            return Refused("INVALID_ARGUMENT", str(error))
-        case NoSuchFile():
-            return Refused("NOT_FOUND", str(error))
-        case VersionMismatch():
-            return Refused("FAILED_PRECONDITION", str(error))
-        case Overloaded() | DiskFull() | TooManyIdempotencyKeys():
-            return Refused("RESOURCE_EXHAUSTED", str(error))
-        case OutcomeUnknown():
-            return Unknown(str(error))
-        case Unavailable() | Closed():  # the node is stopping, so the client should try another
-            return Unreachable(str(error))
-        case _:
-            code = "UNAVAILABLE" if error.retriable else "FAILED_PRECONDITION"
-            return Refused(code, str(error))
+    code, text = error_row(error).grpc_code, str(error)
+    if code == "DEADLINE_EXCEEDED":
+        return Unknown(text)
+    if isinstance(error, Unavailable | Closed):  # If the node is stopping, another one may serve.
+        return Unreachable(text)
+    if isinstance(error, ValueTooLong):
+        text += "; for larger values use PutFile, or PUT /files/KEY over HTTP"
+    return Refused(code, text)
