@@ -154,8 +154,6 @@ SERVER_ONLY: Final = (
 FUNCTION_LINES_MAX: Final = 70
 """The docstring does not count. Classes have no limit, because a class that is split into base
 classes only to meet one is harder to read."""
-LONG_FUNCTIONS: Final = frozenset({"kv_service"})
-"""Functions that are exempt from the limit. Do not add to this set."""
 PACKAGE_OF_MODULE: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
     ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "api"
 )
@@ -450,7 +448,7 @@ def test_no_product_function_exceeds_the_length_limit() -> None:
 
     found = set[str]().union(*(long_functions((ROOT / path).read_text()) for path in product))
 
-    assert found == LONG_FUNCTIONS
+    assert found == set()
 
 
 def test_function_one_line_over_the_limit_is_detected() -> None:

@@ -5,9 +5,9 @@ their meaning; a `KvHandler` executes the operations.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Any, Final, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 from urllib.parse import unquote
 
 import grpc.aio
@@ -34,10 +34,6 @@ _DEFAULT_ERROR_TYPES: Final = {
     grpc.StatusCode.ABORTED: "stream-too-slow",
     grpc.StatusCode.INTERNAL: "internal-error",
 }
-_READS: Final = frozenset(
-    {"Get", "Snapshot", "List", "ListRange", "Count", "Watch", "Remaining", "GetFile", "Copies",
-     "Status"}
-)  # fmt: skip
 _OPTION_FIELDS: Final = {
     "dry-run": "dry_run",
     **dict.fromkeys(("if-version", "if-match", "if-none-match"), "if_version"),
@@ -48,8 +44,43 @@ _OPTION_FIELDS: Final = {
 """Safety options that a client may mistakenly send as metadata, and the field for each."""
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
-Request = TypeVar("Request", bound=Message)
 Reply = TypeVar("Reply")
+
+
+class KvMethod(NamedTuple):
+    """What the server must know about a method, beyond its declaration in `kv.proto`."""
+
+    handler: str  # The name of the `KvHandler` method that executes it.
+    is_read: bool = False
+    is_long_running: bool = False  # The caller's permissions may change while it runs.
+    is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
+
+
+KV_METHODS: Final = {
+    "Get": KvMethod("get", is_read=True),
+    "Put": KvMethod("put"),
+    "Append": KvMethod("append"),
+    "Delete": KvMethod("delete"),
+    "DeleteMany": KvMethod("delete_many"),
+    "DeleteRange": KvMethod("delete_range", is_long_running=True),
+    "Batch": KvMethod("batch"),
+    "Transact": KvMethod("transact"),
+    "Add": KvMethod("add"),
+    "Snapshot": KvMethod("snapshot", is_read=True, is_long_running=True),
+    "List": KvMethod("list", is_read=True, is_long_running=True),
+    "ListRange": KvMethod("list_range", is_read=True, is_long_running=True),
+    "Count": KvMethod("count", is_read=True, is_long_running=True),
+    "Watch": KvMethod("watch", is_read=True, is_long_running=True),
+    "Expire": KvMethod("expire"),
+    "Persist": KvMethod("persist"),
+    "Remaining": KvMethod("remaining", is_read=True),
+    "Renew": KvMethod("renew"),
+    "PutFile": KvMethod("put_file", is_long_running=True),
+    "GetFile": KvMethod("get_file", is_read=True, is_long_running=True),
+    "Copies": KvMethod("copies", is_read=True),
+    "Merge": KvMethod("merge"),
+    "Status": KvMethod("status", is_read=True, is_public=True),
+}
 
 
 class CallerInfo:
@@ -159,19 +190,31 @@ class KvHandler(Protocol):
 
 def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.GenericRpcHandler:
     """Build the service for a gRPC server whose operations `in_flight` counts."""
+    handlers = {name: _Endpoint(name, kv_authorizer, in_flight).handler() for name in KV_METHODS}
+    return grpc.method_handlers_generic_handler(KV_SERVICE, handlers)
 
-    def authorize(name: str, context: Context) -> Awaitable[KvHandler]:
-        if name not in _READS:
-            _check_metadata(context)
-        return kv_authorizer.authorize(name, CallerInfo(context))
 
-    connections = in_flight.connections
+class _Endpoint:
+    """Serves the calls of one method."""
 
-    def counted(
-        name: str, handle: Callable[[Any, Context], Awaitable[Reply]]
+    def __init__(self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight) -> None:
+        self._name, self._method = name, KV_METHODS[name]
+        self._authorizer, self._in_flight = authorizer, in_flight
+        self._declared = kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
+        self._decode = getattr(kv, self._declared.input_type.name).FromString
+
+    def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic only in the type stubs
+        if self._declared.client_streaming:
+            return grpc.stream_unary_rpc_method_handler(self._counted(self._upload))
+        if self._declared.server_streaming:
+            return grpc.unary_stream_rpc_method_handler(self._counted(self._stream))
+        return grpc.unary_unary_rpc_method_handler(self._counted(self._unary))
+
+    def _counted(
+        self, handle: Callable[[Any, Context], Awaitable[Reply]]
     ) -> Callable[[Any, Context], Awaitable[Reply]]:
         """Count a call's connection against the limit on clients while the call runs."""
-        is_client = name != "Status"  # nodes and operators call it before they open a stream
+        connections, is_client = self._in_flight.connections, not self._method.is_public
 
         async def handle_counted(request: Any, context: Context) -> Reply:
             peer = context.peer()
@@ -186,82 +229,73 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
 
         return handle_counted
 
-    def method(
-        name: str,
-        decode: Callable[[bytes], Request],
-        get_method: Callable[[KvHandler], Callable[[Request, float], Awaitable[Message]]],
-    ) -> "tuple[str, grpc.RpcMethodHandler[bytes, bytes]]":  # generic only in the type stubs
-        async def handle(raw: bytes, context: Context) -> bytes:
-            try:
-                request = decode(raw)
-            except DecodeError as error:
-                await _abort(context, error)
-            left = context.time_remaining()  # None if the client set no deadline
-            timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
-            if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
-                text = "the deadline passed before the request was started; it had no effect"
-                expired = Refused("DEADLINE_EXCEEDED", text)
-                expired.error_type = "unavailable"
-                await _abort(context, expired)
-            # Use one per call, because gRPC itself limits the calls on a connection.
-            usage = ConnectionInFlight()
-            try:
-                in_flight.admit(usage, len(raw))
-            except PortClosing as stopping:
-                await _abort(context, Unreachable(str(stopping)))
-            except Refused as refusal:
-                await _abort(context, refusal)
-            loop = asyncio.get_running_loop()
-            outcome: asyncio.Future[bytes] = loop.create_future()
+    def _authorize(self, context: Context) -> Awaitable[KvHandler]:
+        if not self._method.is_read:
+            _check_metadata(context)
+        return self._authorizer.authorize(self._name, CallerInfo(context))
 
-            async def job() -> None:
-                """Execute the operation in a task that continues if the client disconnects."""
-                try:
-                    handler = await authorize(name, context)
-                    seconds = max(timeout - DEADLINE_MARGIN_SECONDS, timeout / 2)
-                    reply = await get_method(handler)(request, seconds)
-                    _resolve(outcome, reply.SerializeToString())
-                except Exception as error:
-                    _resolve(outcome, error)
-                finally:
-                    in_flight.release(usage, len(raw))
-                    outcome.cancel()  # no effect if it is already resolved
+    async def _unary(self, raw: bytes, context: Context) -> bytes:
+        try:
+            request = self._decode(raw)
+        except DecodeError as error:
+            await _abort(context, error)
+        left = context.time_remaining()  # None if the client set no deadline
+        timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
+        if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
+            text = "the deadline passed before the request was started; it had no effect"
+            expired = Refused("DEADLINE_EXCEEDED", text)
+            expired.error_type = "unavailable"
+            await _abort(context, expired)
+        # Use one per call, because gRPC itself limits the calls on a connection.
+        usage = ConnectionInFlight()
+        try:
+            self._in_flight.admit(usage, len(raw))
+        except PortClosing as stopping:
+            await _abort(context, Unreachable(str(stopping)))
+        except Refused as refusal:
+            await _abort(context, refusal)
+        loop = asyncio.get_running_loop()
+        outcome: asyncio.Future[bytes] = loop.create_future()
 
-            in_flight.start(job())
-            timer = loop.call_later(timeout, _expire, outcome)
+        async def job() -> None:
+            """Execute the operation in a task that continues if the client disconnects."""
             try:
-                return await outcome
-            except TimeoutError:
-                await _abort(context, Unknown("the operation timed out"))
+                handler = await self._authorize(context)
+                seconds = max(timeout - DEADLINE_MARGIN_SECONDS, timeout / 2)
+                reply = await getattr(handler, self._method.handler)(request, seconds)
+                _resolve(outcome, reply.SerializeToString())
             except Exception as error:
-                await _abort(context, error)
+                _resolve(outcome, error)
             finally:
-                timer.cancel()
+                self._in_flight.release(usage, len(raw))
+                outcome.cancel()  # no effect if it is already resolved
 
-        return name, grpc.unary_unary_rpc_method_handler(counted(name, handle))
+        self._in_flight.start(job())
+        timer = loop.call_later(timeout, _expire, outcome)
+        try:
+            return await outcome
+        except TimeoutError:
+            await _abort(context, Unknown("the operation timed out"))
+        except Exception as error:
+            await _abort(context, error)
+        finally:
+            timer.cancel()
 
-    def stream(
-        name: str,
-        decode: Callable[[bytes], Request],
-        replies: Callable[[KvHandler], Callable[[Request], AsyncIterator[Message]]],
-    ) -> "tuple[str, grpc.RpcMethodHandler[bytes, bytes]]":
-        async def handle(raw: bytes, context: Context) -> None:
-            try:
-                handler = await authorize(name, context)
-                # Close the generator before reporting an error, as the client may not be reading.
-                found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
-                async with aclosing(found) as messages:
-                    async for reply in messages:
-                        data = reply.SerializeToString()
-                        async with _transfer_timeout(len(data), "read nothing from this stream"):
-                            await context.write(data)
-            except Exception as error:
-                await _abort(context, error)
+    async def _stream(self, raw: bytes, context: Context) -> None:
+        try:
+            handler = await self._authorize(context)
+            # Close the generator before reporting an error, as the client may not be reading.
+            found = getattr(handler, self._method.handler)(self._decode(raw))
+            async with aclosing(found) as messages:
+                async for reply in messages:
+                    data = reply.SerializeToString()
+                    async with _transfer_timeout(len(data), "read nothing from this stream"):
+                        await context.write(data)
+        except Exception as error:
+            await _abort(context, error)
 
-        return name, grpc.unary_stream_rpc_method_handler(counted(name, handle))
-
-    async def put_file(messages: AsyncIterator[bytes], context: Context) -> bytes:
-        async def requests() -> AsyncIterator[kv.PutFileRequest]:
+    async def _upload(self, messages: AsyncIterator[bytes], context: Context) -> bytes:
+        async def requests() -> AsyncIterator[Message]:
             while True:
                 async with _transfer_timeout(
                     BODY_BYTES_MAX // 4, "sent no data, so the file was not written"
@@ -269,40 +303,14 @@ def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.Gen
                     raw = await anext(messages, None)
                 if raw is None:
                     return
-                yield kv.PutFileRequest.FromString(raw)
+                yield self._decode(raw)
 
         try:
-            handler = await authorize("PutFile", context)
-            return (await handler.put_file(requests())).SerializeToString()
+            handler = await self._authorize(context)
+            reply: Message = await getattr(handler, self._method.handler)(requests())
+            return reply.SerializeToString()
         except Exception as error:
             await _abort(context, error)
-
-    handlers = [
-        method("Get", kv.GetRequest.FromString, lambda h: h.get),
-        method("Put", kv.PutRequest.FromString, lambda h: h.put),
-        method("Append", kv.AppendRequest.FromString, lambda h: h.append),
-        method("Delete", kv.DeleteRequest.FromString, lambda h: h.delete),
-        method("DeleteMany", kv.DeleteManyRequest.FromString, lambda h: h.delete_many),
-        stream("DeleteRange", kv.DeleteRangeRequest.FromString, lambda h: h.delete_range),
-        method("Batch", kv.BatchRequest.FromString, lambda h: h.batch),
-        method("Transact", kv.TransactRequest.FromString, lambda h: h.transact),
-        method("Add", kv.AddRequest.FromString, lambda h: h.add),
-        method("Snapshot", kv.SnapshotRequest.FromString, lambda h: h.snapshot),
-        method("List", kv.ListRequest.FromString, lambda h: h.list),
-        method("ListRange", kv.ListRangeRequest.FromString, lambda h: h.list_range),
-        method("Count", kv.CountRequest.FromString, lambda h: h.count),
-        stream("Watch", kv.WatchRequest.FromString, lambda h: h.watch),
-        method("Expire", kv.ExpireRequest.FromString, lambda h: h.expire),
-        method("Persist", kv.PersistRequest.FromString, lambda h: h.persist),
-        method("Remaining", kv.RemainingRequest.FromString, lambda h: h.remaining),
-        method("Renew", kv.RenewRequest.FromString, lambda h: h.renew),
-        ("PutFile", grpc.stream_unary_rpc_method_handler(counted("PutFile", put_file))),
-        stream("GetFile", kv.GetFileRequest.FromString, lambda h: h.get_file),
-        method("Copies", kv.CopiesRequest.FromString, lambda h: h.copies),
-        method("Merge", kv.MergeRequest.FromString, lambda h: h.merge),
-        method("Status", kv.StatusRequest.FromString, lambda h: h.status),
-    ]
-    return grpc.method_handlers_generic_handler(KV_SERVICE, dict(handlers))
 
 
 @asynccontextmanager

@@ -21,7 +21,7 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import CallerInfo
+from labrpc.grpc.kv import KV_METHODS, CallerInfo
 from labrpc.grpc.unknown_fields import check_known_fields
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
@@ -76,21 +76,10 @@ def _translate_errors(
 
 
 METHODS: Final[Mapping[str, AccessRule]] = {
-    "Status": AccessRule.OPEN,
-    **dict.fromkeys(
-        (
-            *("Get", "Put", "Append", "Delete", "Batch", "Transact", "Add", "Snapshot", "List"),
-            *("Watch", "Expire", "Persist", "Remaining", "Renew", "PutFile", "GetFile"),
-            *("ListRange", "Count", "Copies", "Merge", "DeleteMany", "DeleteRange"),
-        ),
-        AccessRule.KEYS,
-    ),
+    name: AccessRule.OPEN if row.is_public else AccessRule.KEYS for name, row in KV_METHODS.items()
 }
 """The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
-_LONG_RUNNING: Final = frozenset(
-    {"DeleteRange", "Snapshot", "List", "ListRange", "Count", "Watch", "PutFile", "GetFile"}
-)
 
 
 class CallLimits:
@@ -125,7 +114,7 @@ class TypedAuthenticator:
         # Any caller may read the cluster ID. Authenticated users get the full status.
         required = AccessRule.USER if rule is _OPEN else rule
         principal = Principal(self._logins.authenticator, required, authenticate, audit_event)
-        principal.is_long_running = method in _LONG_RUNNING
+        principal.is_long_running = rule is not None and KV_METHODS[method].is_long_running
         principal.is_public = rule is _OPEN
         try:
             if rule is not _OPEN:
