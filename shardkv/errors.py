@@ -254,8 +254,8 @@ class NotOneShard(InvalidArgument):
 class TransactionCount(InvalidArgument):
     """The transaction is empty or has too many checks and writes.
 
-    The limit is 32,768 in total and 512 for one key. It is 512 in total for a snapshot or a fenced
-    transaction, and below feature level 6.
+    The limit is 32,768 in total and 512 for one key. It is 512 in total for a snapshot, and below
+    feature level 6.
 
     Attributes:
         count: The number of checks and writes.

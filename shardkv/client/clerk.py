@@ -70,9 +70,10 @@ from shardkv.errors import (
     NotOneShard,
     OutcomeUnknown,
     ShardKVError,
+    TransactionCount,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, RENEW_KEYS_MAX
+from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, RENEW_KEYS_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -939,7 +940,13 @@ class Store(metaclass=WithMovedMembers):
             return {}
         # A snapshot is subject to a transaction's size limits.
         checks = tuple(Check(CheckKind.VERSION, name, None) for name in names.values())
-        check_transaction([Participant(ShardId(0), checks, ())])
+        try:
+            check_transaction([Participant(ShardId(0), checks, ())])
+        except TransactionCount as error:
+            error.args = (
+                f"a snapshot is limited to {TRANSACTION_OPERATIONS_MAX} keys, not {len(names)}",
+            )
+            raise
         read_locked = self._internals.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))

@@ -132,7 +132,11 @@ class Fenced:
     async def batch(
         self, operations: Iterable[BatchOperation], *, timeout: float | None = None
     ) -> Sequence[Token]:
-        """Write as `Store.batch` does, or raise `LockLost` if the lock is no longer held."""
+        """Apply several writes atomically, or raise `LockLost` if the lock is no longer held.
+
+        Unlike `Store.batch`, this has the limits and errors of `txn`, in which the lock counts as
+        one check. It accepts more than 128 operations, `Add`, and an empty list.
+        """
         done = await self.txn((), operations, timeout=timeout)
         return [Token(version) for version in done.versions]
 

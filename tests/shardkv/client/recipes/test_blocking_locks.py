@@ -240,3 +240,14 @@ def test_lock_used_outside_with_block_raises_helpful_error(kv: shardkv.Store) ->
     with pytest.raises(AttributeError, match="`with kv"):
         lock.put("a", "b")
     assert not hasattr(lock, "token")
+
+
+def test_fenced_batch_has_the_limits_of_a_transaction(kv: shardkv.Store) -> None:
+    with kv.lock("limits") as held:
+        assert held.batch([]) == []
+        assert len(held.batch([shardkv.Put(f"limits/{at}", "1") for at in range(600)])) == 600
+        held.batch([shardkv.Add("limits/0", 2)])
+        with pytest.raises(shardkv.TransactionCount, match="not 32769"):
+            held.batch([shardkv.Delete(f"limits/{at}") for at in range(32_768)])
+
+    assert kv.get("limits/0") == b"3"

@@ -201,7 +201,8 @@ def test_snapshot_returns_keys_as_passed(kv: shardkv.Store) -> None:
         b"not there": shardkv.Row(None, 0),  # type: ignore[arg-type]
     }
     assert kv.snapshot([]) == {}
-    with pytest.raises(shardkv.InvalidArgument, match="1 to 512"):
+    assert len(kv.snapshot([str(number) for number in range(512)])) == 512
+    with pytest.raises(shardkv.TransactionCount, match=r"^a snapshot .* 512 keys, not 513$"):
         kv.snapshot([str(number) for number in range(513)])
     with pytest.raises(shardkv.InvalidArgument, match="not a single str"):
         kv.snapshot("there")
