@@ -8,7 +8,7 @@ from shardctrler.client import ControllerClient
 from shardkv.admin.configuration import endpoints_of
 from shardkv.backup.replication import complete_restore, pending_plan
 from shardkv.datadir import cluster_file, location_check, node_directory
-from shardkv.process.node import transport_as_node
+from shardkv.process.node_auth import transport_as_node
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import SAVED_KEYS
 from shardkv.settings.table import NodeConfig

@@ -15,11 +15,9 @@ from shardkv import __version__
 from shardkv.access.tokens import secret_fingerprint
 from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
-from shardkv.node.auth.access_feed import AccessFeed
-from shardkv.node.auth.node_tls import NodeTls
 from shardkv.node.peer_directories import PeerDirectories
 from shardkv.process.components import Components, ProcessState
-from shardkv.process.log_writer import LogWriter
+from shardkv.process.node_auth import NodeAuth
 from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
@@ -38,13 +36,13 @@ if TYPE_CHECKING:
     from shardkv.http.node_view import AccessStats
 
 
-@dataclass(repr=False, eq=False)  # A repr would show the secret.
+@dataclass(repr=False, eq=False)
 class StatusReporter:
     """The builder of one node's status reports.
 
     Args:
         cluster: The cluster ID.
-        secret: The secret that the cluster's nodes share. Only its fingerprint is reported.
+        auth: Includes the secret that the cluster's nodes share. Only its fingerprint is reported.
         port_warnings: Returns the warnings of the node's gRPC ports.
     """
 
@@ -53,10 +51,7 @@ class StatusReporter:
     state: ProcessState
     components: Components
     _: KW_ONLY
-    access: AccessFeed
-    secret: bytes
-    tls: NodeTls | None
-    audit_writer: LogWriter
+    auth: NodeAuth
     disk_space: DiskSpace
     database_sizes: DatabaseSizes
     peer_directories: PeerDirectories
@@ -141,8 +136,8 @@ class StatusReporter:
         """Return the authentication and audit metrics for the HTTP server."""
         from shardkv.http.node_view import AccessStats
 
-        refusals = self.access.authenticator.audit.refusals
-        return AccessStats(self._users_version(), self.access.age, refusals, self.audit_writer.lost)
+        refusals, lost = self.auth.authenticator.audit.refusals, self.auth.audit_writer.lost
+        return AccessStats(self._users_version(), self.auth.access.age, refusals, lost)
 
     def health_warnings(self, show_keys: bool) -> tuple[str, ...]:
         """Return the warnings that `/health` lists.
@@ -150,8 +145,8 @@ class StatusReporter:
         Args:
             show_keys: Whether the caller is allowed to see the names of all keys.
         """
-        background, authenticator = self.components.background, self.access.authenticator
-        expiring = self.tls.warnings(time.time()) if self.tls is not None else ()
+        background, authenticator = self.components.background, self.auth.authenticator
+        expiring = self.auth.tls.warnings(time.time()) if self.auth.tls is not None else ()
         at_risk = background.maintenance.healer.warnings() if background is not None else ()
         is_open = not authenticator.has_table or authenticator.users.is_open
         return (
@@ -165,7 +160,8 @@ class StatusReporter:
         )
 
     def _connection_warnings(self) -> tuple[str, ...]:
-        return (*((NODE_AUTH_REQUIRED,) if self.access.is_refused else ()), *self.port_warnings())
+        refused = (NODE_AUTH_REQUIRED,) if self.auth.access.is_refused else ()
+        return (*refused, *self.port_warnings())
 
     def _alarms(self, show_keys: bool = True) -> Alarms:
         """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
@@ -187,14 +183,14 @@ class StatusReporter:
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(
             self._users_version(),
-            int(self.access.age * 1000),
-            secret_fingerprint(self.secret),
-            int(self.tls is not None and self.settings.config.tls_client_auth),
+            int(self.auth.access.age * 1000),
+            secret_fingerprint(self.auth.secret),
+            int(self.auth.tls is not None and self.settings.config.tls_client_auth),
         )
 
     def _users_version(self) -> int:
         """Return the version of the user table, or 0 if the node has not received one."""
-        authenticator = self.access.authenticator
+        authenticator = self.auth.authenticator
         return authenticator.users.version if authenticator.has_table else 0
 
 

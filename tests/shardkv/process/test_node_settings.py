@@ -94,7 +94,7 @@ async def free_percent_min(parts: Parts) -> list[int]:
 
 
 def audit_log(parts: Parts) -> Any:
-    sink = parts.node._audit_writer._sink._open_sink()
+    sink = parts.node._auth.audit_writer._sink._open_sink()
     sink.close()
     return sink
 
@@ -107,7 +107,7 @@ def listen_hosts(parts: Parts) -> list[str]:
 
 def direct_connections(parts: Parts) -> list[bool]:
     async def of_watches() -> bool:
-        transport = parts.node._make_watch_transport()
+        transport = parts.node._auth.make_watch_transport()
         await transport.close()
         return transport._direct
 
@@ -138,7 +138,7 @@ PROBES: dict[str, Callable[[Parts], list[Any]]] = {
     "seeds": lambda p: [
         tuple(p.background.rediscovery._seeds[:-1])
     ],  # The last is the node itself.
-    "rights_age_max_seconds": lambda p: [p.node._access._age_max],
+    "rights_age_max_seconds": lambda p: [p.node._auth.access._age_max],
     "shards": lambda p: [len(p.assembly.feed.view.config.shards)],
     "heartbeat_ms": lambda p: [
         p.host._sender._hold_seconds * 1000,
@@ -303,11 +303,11 @@ def test_node_requires_the_password_or_secret_from_its_files(tmp_path: Path) -> 
         (tmp_path / name).write_text(text)
     with threaded_node(tmp_path / "node", **{name: tmp_path / name for name in texts}) as running:
         login = basic("admin", texts["admin_password_file"])
-        wait_for(lambda: running.node._authenticator.has_users, "the user table")
+        wait_for(lambda: running.node._auth.authenticator.has_users, "the user table")
         assert running.http("GET", "/kv/ready")[0] == 401
         assert running.http("GET", "/kv/ready", headers=login)[0] == 200
-        assert running.node._access._starts_protected
-        assert running.node._secret == texts["node_secret_file"].encode()
+        assert running.node._auth.access._starts_protected
+        assert running.node._auth.secret == texts["node_secret_file"].encode()
 
 
 @covers("insecure_listen")
