@@ -48,7 +48,7 @@ from shardkv.redis.data.replies import (
     encode,
 )
 from shardkv.redis.data.rows import store_key
-from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
+from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClose, Phase, Trigger
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading_reply
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS, check_permissions
@@ -125,7 +125,7 @@ class ReplySlot:
 
 
 class Connection(asyncio.Protocol):
-    """One client connection: request dispatch, flow control and reply ordering.
+    """One client connection: its settings, its user and how it closes.
 
     Attributes:
         name: The name set by CLIENT SETNAME.
@@ -136,6 +136,8 @@ class Connection(asyncio.Protocol):
         user: The account that commands run as, or None until the client is admitted.
         passed_cert_check: False if the client lacks a required certificate, so it must log in.
     """
+
+    transport: asyncio.Transport  # Set by `connection_made`, before any other call.
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
@@ -149,38 +151,17 @@ class Connection(asyncio.Protocol):
         self.protocol = 2
         self.replies_to_skip = 0
         self.connected_at = self._last_read_at = gateway.timer()
-        self._last_command = "NULL"
-        self._subscriber = Subscriber(self._push, self._reply_and_close, gateway.clock)
-        self._transport: asyncio.Transport | None = None
-        self._parser = Parser()
-        self._requests: deque[list[bytes]] = deque()
-        self._unparsed = bytearray()  # Input after `_requests` that has not been parsed yet.
-        # The size of `_unparsed`, plus the input received since the queue was last empty.
-        self._buffered_bytes = 0
-        self._stall_timer: asyncio.TimerHandle | None = None  # See `STUCK_SECONDS`.
-        self._replies: deque[ReplySlot] = deque()
-        self._window = 16 * IN_FLIGHT_MIN  # The current limit on `_replies`.
-        # The number of reads in flight for each key, or -1 for a write.
-        self._keys_in_flight: dict[bytes, int] = {}
-        self._task: asyncio.Task[None] | None = None
-        self._is_write_paused = False  # The client is not reading.
-        self._drained = asyncio.Event()  # Set when writing resumes.
-        self._is_closing = False  # No more requests are accepted.
-        self._is_eof = False  # No more input will arrive.
-        self._is_disconnected = False  # No more replies can be sent.
-        self._is_aborted = False  # The gateway aborted the connection.
-        self._is_blocked = False  # `_task` is waiting for a key.
-        self._is_flush_scheduled = False
-        self._may_be_sending = False  # The gateway is closing in the middle of a request.
+        self.phase = Phase.OPEN  # Only `advance` changes it.
         self._lingering: LingeringClose | None = None
-        self._transaction = TransactionState(gateway)
-        self._protocol_error = ErrorReply("ERR Protocol error")  # The final reply after bad input.
+        self.flow, self.replies = FlowControl(self), ReplyQueue(self)
+        self.dispatcher = Dispatcher(self, self.flow, self.replies)
+        self.subscriber = Subscriber(self.replies.push, self.replies.add_last, gateway.clock)
 
     # Transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports are not subclasses.
-        self._transport = cast(asyncio.Transport, transport)
+        self.transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}".encode() if isinstance(peer, tuple) else b"unix"
         self.passed_cert_check = has_certificate(transport)
@@ -188,7 +169,7 @@ class Connection(asyncio.Protocol):
         self.set_user(self._default_user)
         if not self.id:
             # Wire format: redis-py compares the whole text.
-            self._reply_and_close(ErrorReply("ERR max number of clients reached"))
+            self.replies.add_last(ErrorReply("ERR max number of clients reached"))
 
     def connection_lost(self, error: Exception | None) -> None:
         """Finish the commands that were already received, as `eof_received` does.
@@ -197,46 +178,58 @@ class Connection(asyncio.Protocol):
         gateway also stops it.
         """
         self._abandon_if_timed_out()
-        self._is_disconnected = self._is_eof = True
+        self.advance(Trigger.LOST)
         if self._lingering is not None:
             self._lingering.cancel()
-        self._cancel_stall_timer()
-        if self._is_aborted or self._is_blocked:
-            self._release()
+        self.flow.cancel_stall_timer()
+        if self.phase.is_aborted or self.dispatcher.is_blocked:
+            self.release()
             return
-        self._stall_timer = asyncio.get_running_loop().call_later(
+        self.flow.stall_timer = asyncio.get_running_loop().call_later(
             STUCK_SECONDS, self._drop_pending_commands
         )
         self.resume_writing()
 
+    def advance(self, trigger: Trigger) -> None:
+        self.phase = TRANSITIONS[trigger].get(self.phase, self.phase)
+
     def _abandon_if_timed_out(self) -> None:
         """Send nothing more for a client that closes because it has waited too long for a reply."""
-        if self._is_eof or self._is_aborted or not self._replies:
+        if self.phase.is_eof or not self.replies.slots:
             return
-        oldest = self._replies[0]
+        oldest = self.replies.slots[0]
         waited = self.gateway.timer() - max(oldest.started_at, self._last_read_at)
         if oldest.protocol and waited >= GAVE_UP_SECONDS:
             self._withdraw_commands()
 
     def _withdraw_commands(self) -> None:
         """Drop the queued commands and cancel those in flight, since the client may resend them."""
-        self._is_aborted = True
+        self.advance(Trigger.ABORT)
         self.close_after_replies()
-        for work in (self._task, *[slot.work for slot in self._replies]):
+        for work in (self.dispatcher.task, *[slot.work for slot in self.replies.slots]):
             if work is not None:
                 work.cancel()
 
-    def _disconnect(self, reason: Exception) -> None:
+    def disconnect(self, reason: Exception) -> None:
         """Send the completed replies and drop the connection, as a failing Redis does."""
-        if not self._is_aborted:
+        if not self.phase.is_aborted:
             log.warning(
                 "closing the connection of %s because the cluster is unavailable: %s",
                 self.address.decode(),
                 reason,
             )
         self._withdraw_commands()
-        self._flush()
+        self.replies.flush()
         self.abort()
+
+    def close_transport(self) -> None:
+        """Close after the last reply, or linger if the client may still be sending."""
+        if self.phase is Phase.REJECTING:
+            self.advance(Trigger.FLUSHED)
+            self.subscriber.unsubscribe_all()
+            self._lingering = LingeringClose(self.transport)
+        else:
+            self.transport.close()
 
     def _drop_pending_commands(self) -> None:
         log.warning(
@@ -244,16 +237,16 @@ class Connection(asyncio.Protocol):
             "disconnected",
             self.address.decode(),
         )
-        self._release()
+        self.release()
 
-    def _release(self) -> None:
+    def release(self) -> None:
         self.close_after_replies()
-        self._cancel_stall_timer()
-        self._add_buffered_bytes(-self._buffered_bytes)
-        self._transaction.clear()
-        if self._task is not None:
-            self._task.cancel()
-        self._subscriber.unsubscribe_all()
+        self.flow.cancel_stall_timer()
+        self.flow.add_buffered_bytes(-self.flow.buffered_bytes)
+        self.dispatcher.transaction.clear()
+        if self.dispatcher.task is not None:
+            self.dispatcher.task.cancel()
+        self.subscriber.unsubscribe_all()
         # Keep `self.user`, because in-flight commands continue under that account.
         if self.user is not None:
             self.user.connections.pop(self, None)
@@ -266,154 +259,33 @@ class Connection(asyncio.Protocol):
         Blocking commands are the exception, because they would pop an element that no client
         receives. So is a client that has timed out, because it may retry its commands.
         """
-        assert self._transport is not None, "the connection must have been established"
         self._abandon_if_timed_out()
-        is_tls = self._transport.get_extra_info("ssl_object") is not None
-        if self._is_blocked or self._is_aborted or self._lingering is not None or is_tls:
+        is_tls = self.transport.get_extra_info("ssl_object") is not None
+        if self.dispatcher.is_blocked or self.phase.is_aborted or self.phase.is_lingering or is_tls:
             return False
-        self._is_eof = True
-        self._process_requests()
+        self.advance(Trigger.EOF)
+        self.dispatcher.process_requests()
         return True
 
     def pause_writing(self) -> None:
-        self._is_write_paused = True
-        self._drained.clear()
-        self._update_flow_control()
+        self.flow.is_write_paused = True
+        self.flow.drained.clear()
+        self.flow.update()
 
     def resume_writing(self) -> None:
-        self._is_write_paused = False
-        self._drained.set()
-        self._process_requests()
+        self.flow.is_write_paused = False
+        self.flow.drained.set()
+        self.dispatcher.process_requests()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closing:
+        if self.phase.is_closing:
             if self._lingering is not None:
                 self._lingering.has_input = True
             return
         self._last_read_at = self.gateway.timer()
-        if self._try_without_queue(data):
-            return
-        self._add_buffered_bytes(len(data))
-        if self._is_backlogged:
-            self._unparsed += data
-        else:
-            self._parse(data)
-        self._process_requests()
-
-    def _try_without_queue(self, data: bytes) -> bool:
-        """Start `data` if it is exactly one plain GET or SET and the connection is idle.
-
-        Clients that do not pipeline send most commands this way. Such a command has nothing to wait
-        for and leaves no input behind, so it needs neither the queue nor flow control.
-        """
-        if self._replies or self._requests or self._buffered_bytes or self._is_write_paused:
-            return False
-        if self._task is not None or not self._parser.is_idle or self.gateway.is_overfull:
-            return False
-        words = single_get_or_set(data)
-        if words is None:
-            return False
-        name = PLAIN[words[0], len(words)]
-        if not self._try_plain_get_or_set(name, words):
-            return False
-        self._last_command = name
-        self.gateway.commands[name] += 1
-        return True
-
-    def _parse(self, data: bytes) -> None:
-        """Parse `data` and queue the requests that it completes."""
-        requests: list[list[bytes]] = []
-        try:
-            if self.gateway.is_overfull:
-                raise MalformedRequest("the gateway's request buffers are full")
-            if self._parser.stalled and self.needs_auth and not data:
-                raise MalformedRequest(self._parser.stalled)
-            self._parser.is_unauthenticated = self.needs_auth
-            self._parser.feed(data, requests)
-        except MalformedRequest as error:
-            self._requests.extend(requests)
-            self._requests.append([])  # An empty request marks the protocol error.
-            self._protocol_error = ErrorReply(f"ERR Protocol error: {error}")
-        else:
-            time_subscriptions(requests, self.gateway.clock)
-            self._requests.extend(requests)
-
-    def _parse_buffered(self) -> None:
-        """Parse the next part of the read-ahead buffer. The request queue must be empty."""
-        self._count_only_unparsed()
-        data = bytes(self._unparsed[:PARSED_BYTES_MAX])
-        del self._unparsed[:PARSED_BYTES_MAX]
-        self._parse(data)
-
-    @property
-    def _is_backlogged(self) -> bool:
-        """Whether new input is buffered instead of being parsed immediately."""
-        return bool(
-            self._unparsed
-            or len(self._requests) > WAITING_MAX
-            or (self._requests and self._buffered_bytes > WAITING_BYTES_MAX)
-            or self._parser.stalled
-        )
-
-    @property
-    def _can_read_ahead(self) -> bool:
-        has_space = (
-            self._buffered_bytes < AHEAD_BYTES_MAX and self.gateway.held_bytes < ALL_AHEAD_BYTES_MAX
-        )
-        return has_space and self.user is not None
-
-    def _update_flow_control(self) -> None:
-        """Pause or resume reading."""
-        transport = self._transport
-        if transport is None or self._is_eof or self._lingering or transport.is_closing():
-            return
-        is_stuck = self._is_write_paused or self._is_blocked
-        if not self._is_backlogged:
-            if is_stuck or not self._requests:
-                transport.resume_reading()
-        elif is_stuck and self._can_read_ahead:
-            transport.resume_reading()
-        else:
-            transport.pause_reading()
-            if is_stuck:
-                self._stall_timer = self._stall_timer or asyncio.get_running_loop().call_later(
-                    STUCK_SECONDS, self._abort_if_stalled, transport.get_write_buffer_size()
-                )
-                return
-        self._cancel_stall_timer()
-
-    def _abort_if_stalled(self, unsent: int) -> None:
-        """Abort the connection if its `unsent` output has not drained, which indicates a deadlock.
-
-        No reply has been written since the timer started, so an unchanged buffer size means that
-        the client and the gateway are waiting for each other.
-        """
-        assert self._transport is not None, "the connection must have been established"
-        self._stall_timer = None
-        if self._can_read_ahead or self._transport.get_write_buffer_size() != unsent:
-            self._update_flow_control()
-            return
-        log.warning(
-            "closing the connection of %s: it has pipelined %d bytes of requests and is not "
-            "reading replies",
-            self.address.decode(),
-            self._buffered_bytes,
-        )
-        self.abort()
-
-    def _cancel_stall_timer(self) -> None:
-        if self._stall_timer is not None:
-            self._stall_timer.cancel()
-            self._stall_timer = None
-
-    def _add_buffered_bytes(self, count: int) -> None:
-        self._buffered_bytes += count
-        self.gateway.held_bytes += count
-
-    def _count_only_unparsed(self) -> None:
-        """Count only the input that is not yet a complete request."""
-        unparsed = self._parser.held_bytes + len(self._unparsed)
-        self._add_buffered_bytes(unparsed - self._buffered_bytes)
+        if not self.dispatcher.try_without_queue(data):
+            self.flow.receive(data)
+            self.dispatcher.process_requests()
 
     # Authentication
 
@@ -437,7 +309,7 @@ class Connection(asyncio.Protocol):
     @property
     def has_run_commands(self) -> bool:
         """Whether the client's last command was anything other than AUTH or HELLO."""
-        return self._last_command not in ("NULL", "auth", "hello")
+        return self.dispatcher.last_command not in ("NULL", "auth", "hello")
 
     def set_user(self, user: Account | None) -> None:
         """Switch to another account. No command may be in flight."""
@@ -479,39 +351,39 @@ class Connection(asyncio.Protocol):
     def close_gracefully(self) -> None:
         """Close the connection after replying to its in-flight commands."""
         self.close_after_replies()
-        self._flush()
+        self.replies.flush()
 
     # Operations used by commands
 
     @property
     def is_subscribed(self) -> bool:
-        return bool(self._subscriber.topics)
+        return bool(self.subscriber.topics)
 
     def reset(self) -> None:
         """Restore the connection's initial state."""
-        self._subscriber.unsubscribe_all()
+        self.subscriber.unsubscribe_all()
         self.db, self.protocol, self.name, self.replies_to_skip = 0, 2, b"", 0
-        self._transaction.clear()
+        self.dispatcher.transaction.clear()
         self.set_user(self._default_user)
 
     def close_after_replies(self) -> None:
-        self._is_closing = True
-        self._requests.clear()
-        self._unparsed.clear()
+        self.advance(Trigger.CLOSE)
+        self.flow.requests.clear()
+        self.flow.unparsed.clear()
 
     def abort(self) -> None:
         """Close the connection immediately, as on shutdown, and drop its queued commands."""
-        self._is_aborted = True
-        if self._is_disconnected:
-            self._release()
-        elif self._transport is not None:
-            self._transport.abort()
+        self.advance(Trigger.ABORT)
+        if self.phase.is_disconnected:
+            self.release()
+        else:
+            self.transport.abort()
 
     def client_info(self) -> bytes:
         """Return the connection's line for `CLIENT LIST`."""
         now = self.gateway.timer()
-        queue = self._transaction.queue
-        flags = b"b" * self._is_blocked + b"P" * self.is_subscribed
+        queue = self.dispatcher.transaction.queue
+        flags = b"b" * self.dispatcher.is_blocked + b"P" * self.is_subscribed
         flags += b"x" * (queue is not None)
         fields = {
             b"id": b"%d" % self.id,
@@ -521,55 +393,276 @@ class Connection(asyncio.Protocol):
             b"idle": b"%d" % (now - self._last_read_at),
             b"flags": flags or b"N",
             b"db": b"%d" % self.db,
-            b"sub": b"%d" % len(self._subscriber.topics),
+            b"sub": b"%d" % len(self.subscriber.topics),
             b"multi": b"%d" % (-1 if queue is None else len(queue)),
-            b"cmd": self._last_command.encode(),
+            b"cmd": self.dispatcher.last_command.encode(),
             b"user": user_name(self),
             b"resp": b"%d" % self.protocol,
             **self.library,
         }
         return b" ".join([key + b"=" + value for key, value in fields.items()])
 
-    # Request dispatch
 
-    def _process_requests(self) -> None:
+class FlowControl:
+    """Buffers and parses a connection's input, and pauses reading when there is too much.
+
+    Input keeps its order: `requests`, then the partial request in `parser`, then `unparsed`.
+    Every change of `buffered_bytes` is also applied to the gateway's `held_bytes`.
+    """
+
+    def __init__(self, conn: Connection) -> None:
+        self._conn, self._gateway = conn, conn.gateway
+        self.parser = Parser()
+        self.requests: deque[list[bytes]] = deque()
+        self.unparsed = bytearray()
+        # The size of `unparsed`, plus the input received since the queue was last empty.
+        self.buffered_bytes = 0
+        self.stall_timer: asyncio.TimerHandle | None = None  # See `STUCK_SECONDS`.
+        self.is_write_paused = False  # The client is not reading.
+        self.drained = asyncio.Event()  # Set when writing resumes.
+        self.protocol_error = ErrorReply("ERR Protocol error")  # The final reply after bad input.
+
+    def receive(self, data: bytes) -> None:
+        self.add_buffered_bytes(len(data))
+        if self.is_backlogged:
+            self.unparsed += data
+        else:
+            self.parse(data)
+
+    def parse(self, data: bytes) -> None:
+        """Parse `data` and queue the requests that it completes."""
+        requests: list[list[bytes]] = []
+        try:
+            if self._gateway.is_overfull:
+                raise MalformedRequest("the gateway's request buffers are full")
+            if self.parser.stalled and self._conn.needs_auth and not data:
+                raise MalformedRequest(self.parser.stalled)
+            self.parser.is_unauthenticated = self._conn.needs_auth
+            self.parser.feed(data, requests)
+        except MalformedRequest as error:
+            requests.append([])  # An empty request marks the protocol error.
+            self.protocol_error = ErrorReply(f"ERR Protocol error: {error}")
+        else:
+            time_subscriptions(requests, self._gateway.clock)
+        self.requests.extend(requests)
+
+    def parse_buffered(self) -> None:
+        """Parse the next part of the read-ahead buffer. The request queue must be empty."""
+        self.count_only_unparsed()
+        data = bytes(self.unparsed[:PARSED_BYTES_MAX])
+        del self.unparsed[:PARSED_BYTES_MAX]
+        self.parse(data)
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether new input is buffered instead of being parsed immediately."""
+        return bool(
+            self.unparsed
+            or len(self.requests) > WAITING_MAX
+            or (self.requests and self.buffered_bytes > WAITING_BYTES_MAX)
+            or self.parser.stalled
+        )
+
+    @property
+    def _can_read_ahead(self) -> bool:
+        if self._conn.user is None or self._gateway.held_bytes >= ALL_AHEAD_BYTES_MAX:
+            return False
+        return self.buffered_bytes < AHEAD_BYTES_MAX
+
+    def update(self) -> None:
+        """Pause or resume reading."""
+        transport = self._conn.transport
+        if self._conn.phase.is_eof or self._conn.phase.is_lingering or transport.is_closing():
+            return
+        is_stuck = self.is_write_paused or self._conn.dispatcher.is_blocked
+        if not self.is_backlogged:
+            if is_stuck or not self.requests:
+                transport.resume_reading()
+        elif is_stuck and self._can_read_ahead:
+            transport.resume_reading()
+        else:
+            transport.pause_reading()
+            if is_stuck:
+                self.stall_timer = self.stall_timer or asyncio.get_running_loop().call_later(
+                    STUCK_SECONDS, self._abort_if_stalled, transport.get_write_buffer_size()
+                )
+                return
+        self.cancel_stall_timer()
+
+    def _abort_if_stalled(self, unsent: int) -> None:
+        """Abort the connection if its `unsent` output has not drained, which indicates a deadlock.
+
+        No reply has been written since the timer started, so an unchanged buffer size means that
+        the client and the gateway are waiting for each other.
+        """
+        self.stall_timer = None
+        if self._can_read_ahead or self._conn.transport.get_write_buffer_size() != unsent:
+            self.update()
+            return
+        log.warning(
+            "closing the connection of %s: it has pipelined %d bytes of requests and is not "
+            "reading replies",
+            self._conn.address.decode(),
+            self.buffered_bytes,
+        )
+        self._conn.abort()
+
+    def cancel_stall_timer(self) -> None:
+        if self.stall_timer is not None:
+            self.stall_timer.cancel()
+            self.stall_timer = None
+
+    def add_buffered_bytes(self, count: int) -> None:
+        self.buffered_bytes += count
+        self._gateway.held_bytes += count
+
+    def count_only_unparsed(self) -> None:
+        """Count only the input that is not yet a complete request."""
+        unparsed = self.parser.held_bytes + len(self.unparsed)
+        self.add_buffered_bytes(unparsed - self.buffered_bytes)
+
+
+class ReplyQueue:
+    """Sends replies in request order: slots are filled in any order, but leave from the front."""
+
+    def __init__(self, conn: Connection) -> None:
+        self._conn, self._gateway = conn, conn.gateway
+        self.slots: deque[ReplySlot] = deque()
+        self.window = 16 * IN_FLIGHT_MIN  # No request starts while there are this many slots.
+        self.is_flush_scheduled = False
+
+    def reserve(self) -> ReplySlot:
+        slot = ReplySlot(self._conn.protocol, self._gateway.timer())
+        if self._conn.replies_to_skip:
+            self._conn.replies_to_skip -= 1
+            slot.protocol = 0
+        self.slots.append(slot)
+        return slot
+
+    def add(self, reply: Reply) -> None:
+        self.fill(self.reserve(), reply)
+
+    def fill(self, slot: ReplySlot, reply: Reply) -> None:
+        if not slot.protocol or self._conn.phase.is_disconnected:
+            slot.data = b""
+            return
+        try:
+            slot.data = data = encode(reply, slot.protocol)
+        except ErrorReply as too_long:
+            slot.data = data = encode(too_long)
+        if data and data[0] == 45:  # "-" starts an error reply.
+            self._gateway.count_error(data)
+
+    def push(self, message: Reply) -> None:
+        """Send a push message. All earlier replies have already been written."""
+        transport = self._conn.transport
+        if not transport.is_closing():
+            transport.write(encode(message, self._conn.protocol))
+            if transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+                transport.abort()
+
+    def add_last(self, reply: Reply) -> None:
+        self.add(reply)
+        self._conn.close_gracefully()
+
+    def flush(self) -> None:
+        """Send the completed replies, up to the first one that is still pending."""
+        self.is_flush_scheduled = False
+        ready: list[bytes] = []
+        slots = self.slots
+        now, observe = self._gateway.timer(), self._gateway.latency.observe
+        while slots and (data := slots[0].data) is not None:
+            ready.append(data)
+            # Time spent blocked on a key does not count as latency.
+            if started_at := slots.popleft().started_at:
+                observe(now - started_at)
+        transport, phase = self._conn.transport, self._conn.phase
+        if phase.is_disconnected or phase.is_lingering or transport.is_closing():
+            return
+        if ready:
+            self._conn.flow.cancel_stall_timer()
+            data = b"".join(ready)
+            capacity = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
+            self.window = max(min(capacity, 2 * self.window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
+            transport.write(data)
+        if self._conn.phase.is_closing and not slots:
+            self._conn.close_transport()
+
+
+class Dispatcher:
+    """Starts a connection's requests in order, and reserves each reply when its request starts.
+
+    `task` starts only when no key is in flight, and no request starts while it runs.
+    """
+
+    def __init__(self, conn: Connection, flow: FlowControl, replies: ReplyQueue) -> None:
+        self._conn, self._gateway, self._flow, self._replies = conn, conn.gateway, flow, replies
+        # The number of reads in flight for each key, or -1 for a write.
+        self._keys_in_flight: dict[bytes, int] = {}
+        self.task: asyncio.Task[None] | None = None
+        self.is_blocked = False  # `task` is waiting for a key.
+        self.transaction = TransactionState(conn.gateway)
+        self.last_command = "NULL"
+
+    def try_without_queue(self, data: bytes) -> bool:
+        """Start `data` if it is exactly one plain GET or SET and the connection is idle.
+
+        Clients that do not pipeline send most commands this way. Such a command has nothing to wait
+        for and leaves no input behind, so it needs neither the queue nor flow control.
+        """
+        flow = self._flow
+        if self._replies.slots or flow.requests or flow.buffered_bytes or flow.is_write_paused:
+            return False
+        if self.task is not None or not flow.parser.is_idle or self._gateway.is_overfull:
+            return False
+        words = single_get_or_set(data)
+        if words is None:
+            return False
+        name = PLAIN[words[0], len(words)]
+        if not self._try_plain_get_or_set(name, words):
+            return False
+        self.last_command = name
+        self._gateway.commands[name] += 1
+        return True
+
+    def process_requests(self) -> None:
         """Start as many queued requests as possible, in order."""
-        waiting, has_parsed = self._requests, False
-        while self._task is None and not self._is_write_paused:
+        conn, flow, replies = self._conn, self._flow, self._replies
+        waiting, has_parsed = flow.requests, False
+        while self.task is None and not flow.is_write_paused:
             if not waiting:
-                if self._is_closing or not (self._parser.stalled or self._unparsed):
+                if conn.phase.is_closing or not (flow.parser.stalled or flow.unparsed):
                     break
-                if self._parser.stalled:
-                    self._parse(b"")  # Any preceding AUTH has finished by now.
+                if flow.parser.stalled:
+                    flow.parse(b"")  # Any preceding AUTH has finished by now.
                 elif has_parsed:  # Yield to other connections first.
-                    asyncio.get_running_loop().call_soon(self._process_requests)
+                    asyncio.get_running_loop().call_soon(self.process_requests)
                     break
                 else:
-                    self._parse_buffered()
+                    flow.parse_buffered()
                     has_parsed = True
                 continue
-            if len(self._replies) >= self._window:
-                self._flush()
-                if self._is_write_paused or len(self._replies) >= self._window:
+            if len(replies.slots) >= replies.window:
+                replies.flush()
+                if flow.is_write_paused or len(replies.slots) >= replies.window:
                     break
             words = waiting[0]
             if not words:
-                waiting.clear()
-                self._may_be_sending = True
-                self._reply_and_close(self._protocol_error)
+                conn.advance(Trigger.BAD_INPUT)
+                replies.add_last(flow.protocol_error)
                 break
             if not self._dispatch(words):
                 break
             if waiting and waiting[0] is words:
                 waiting.popleft()
-        if not waiting and self._buffered_bytes:
-            self._count_only_unparsed()
-        if self._is_eof and not (waiting or self._is_backlogged):
-            self._is_closing = True
-        self._flush()
-        self._update_flow_control()
-        if self._is_disconnected and self._is_closing and self._task is None:
-            self._release()
+        if not waiting and flow.buffered_bytes:
+            flow.count_only_unparsed()
+        if conn.phase.is_eof and not (waiting or flow.is_backlogged):
+            conn.advance(Trigger.CLOSE)
+        replies.flush()
+        flow.update()
+        if conn.phase.is_disconnected and conn.phase.is_closing and self.task is None:
+            conn.release()
 
     def _dispatch(self, words: list[bytes]) -> bool:
         """Start a request. Return False if an earlier request must finish first."""
@@ -579,26 +672,25 @@ class Connection(asyncio.Protocol):
             name = words[0].decode("utf-8", "replace").lower()
             is_started = self._dispatch_by_name(name, words)
         if is_started and name in ARITIES:
-            self._last_command = name
-            self.gateway.commands[name] += 1
+            self.last_command = name
+            self._gateway.commands[name] += 1
         return is_started
 
     def _try_plain_get_or_set(self, command: str, words: list[bytes]) -> bool:
         """Start a plain GET or SET, the most common case. Return False to use normal dispatch."""
-        user = self.user
-        if user is None or self._transaction.queue is not None or self._subscriber.topics:
+        user = self._conn.user
+        if user is None or self.transaction.queue is not None or self._conn.subscriber.topics:
             return False
-        call, cache = Call(command, words[1:], self.db), user.batcher.cache
+        db, cache, clock = self._conn.db, user.batcher.cache, self._gateway.clock
+        call = Call(command, words[1:], db)
         try:
-            name = store_key(words[1], self.db)
+            name = store_key(words[1], db)
             if name in self._keys_in_flight or user.batcher.is_busy(name):
                 return False
             if command == "get":
                 pending = fast_path.start_get(user.kv, name, cache)
             else:
-                pending = fast_path.start_command(
-                    user.kv, call, self.gateway.clock, cache, user.counters
-                )
+                pending = fast_path.start_command(user.kv, call, clock, cache, user.counters)
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
         if pending is not None:
@@ -608,19 +700,18 @@ class Connection(asyncio.Protocol):
     def _track(self, call: Call, name: bytes, pending: fast_path.PendingCall, busy: int) -> None:
         """Reserve the reply of a fast-path command, and set its key's `_keys_in_flight` entry."""
         self._keys_in_flight[name] = busy
-        slot = self._reserve_reply()
+        slot = self._replies.reserve()
         slot.work = pending.future
-        done = partial(self._on_fast_path_done, slot, call, name, pending.to_reply)
-        pending.future.add_done_callback(done)
+        slot.work.add_done_callback(partial(self._on_fast_path_done, slot, call, name, pending))
 
     def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
         try:
-            if self.user is None:
-                self.check_authenticated(name)
-            if self._subscriber.topics and self.protocol == 2 and name:
+            if self._conn.user is None:
+                self._conn.check_authenticated(name)
+            if self._conn.subscriber.topics and self._conn.protocol == 2 and name:
                 check_subscribed(name)
-            if self._transaction.queue is not None and name not in ENDS_MULTI:
-                self._transaction.reserve(words)
+            if self.transaction.queue is not None and name not in ENDS_MULTI:
+                self.transaction.reserve(words)
             if name in COMMANDS:
                 return self._start_key_command(name, words)
             if name in TRANSACTIONS:
@@ -635,62 +726,63 @@ class Connection(asyncio.Protocol):
             if name in KEYSPACE_COMMANDS:
                 return self._start_keyspace_command(name, words)
             if name in FROM_BROWSERS:
-                self.close_after_replies()
+                self._conn.close_after_replies()
                 return True
             if isinstance(words, OversizedRequest):
                 raise ErrorReply(f"ERR request too large: {words.why}; nothing was done")
             raise _unknown_command_error(words)
         except ErrorReply as error:
             if name not in ("multi", "watch"):
-                self._transaction.abort()
-            self._reply(error)
+                self.transaction.abort()
+            self._replies.add(error)
         except ShardKVError as error:
-            self._reply(error_reply_for(error))
+            self._replies.add(error_reply_for(error))
         return True
 
     def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
         handler, arity = KEYSPACE_COMMANDS[name]
         check_arity(name, arity, len(words))
-        work = partial(handler, self.account.keyspace, self.db, words[1:])
+        work = partial(handler, self._conn.account.keyspace, self._conn.db, words[1:])
         is_flush = name in ("flushall", "flushdb")
-        if self._transaction.queue is None:
-            check_permissions(name, self.db, self.account.identity)
+        if self.transaction.queue is None:
+            check_permissions(name, self._conn.db, self._conn.account.identity)
             # A resent flush would also delete the keys that were written in the meantime.
             run = work if is_flush else partial(self._wait_out_outage, work)
             return self._start_task(run)
         if is_flush:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
-        self._transaction.queue.append(KeyspaceQuery(work))
-        self._reply(QUEUED)
+        self.transaction.queue.append(KeyspaceQuery(work))
+        self._replies.add(QUEUED)
         return True
 
     def _start_login(self, name: str, words: Sequence[bytes]) -> bool:
         """Run AUTH or HELLO as a barrier, so that every other command runs as the right user."""
         handler, arity = LOGIN_COMMANDS[name]
         check_arity(name, arity, len(words))
-        if self._transaction.queue is not None:
+        if self.transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
 
         async def work() -> Reply:
-            reply = await handler(self, words[1:])
-            self._replies[-1].protocol = self._replies[-1].protocol and self.protocol
+            reply = await handler(self._conn, words[1:])
+            slot = self._replies.slots[-1]
+            slot.protocol = slot.protocol and self._conn.protocol
             return reply
 
         return self._start_task(work)
 
     def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
-        if self._transaction.queue is not None:
+        if self.transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         if name == "pubsub":
-            work = partial(self.account.subscribers.pubsub, words[1:])
+            work = partial(self._conn.account.subscribers.pubsub, words[1:])
             return self._start_task(lambda: self._wait_out_outage(work))
         return self._start_task(lambda: self._change_subscriptions(words))
 
     async def _change_subscriptions(self, words: Sequence[bytes]) -> Reply:
         try:
-            return await self._subscriber.handle_command(
-                self.account.channels, words, self._requests
+            return await self._conn.subscriber.handle_command(
+                self._conn.account.channels, words, self._flow.requests
             )
         except ShardKVError as error:
             if is_outage(error):  # It may have dropped the other subscriptions, so do not retry.
@@ -700,23 +792,24 @@ class Connection(asyncio.Protocol):
     def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
         handler, arity = SERVER_COMMANDS[name]
         check_arity(name, arity, len(words))
+        run = partial(handler, self._conn, words[1:])
         if name in ("reset", "quit"):
-            self._flush()
-            if self._replies:
+            self._replies.flush()
+            if self._replies.slots:
                 return False
-        queue = self._transaction.queue
+        queue = self.transaction.queue
         wants_keyspace = name == "info" and b"keyspace" in map(bytes.lower, words)
-        if wants_keyspace and queue is None and self.user is not None:
-            return self._start_task(lambda: self._info_with_keyspace(handler(self, words[1:])))
+        if wants_keyspace and queue is None and self._conn.user is not None:
+            return self._start_task(lambda: self._info_with_keyspace(run()))
         if queue is None or name in ("reset", "quit"):
-            self._reply(handler(self, words[1:]))
+            self._replies.add(run())
             return True
         if name == "select":  # It takes effect now, for the commands that are queued after it.
-            reply = handler(self, words[1:])
+            reply = run()
             queue.append(lambda: reply)
         else:
-            queue.append(lambda: handler(self, words[1:]))
-        self._reply(QUEUED)
+            queue.append(run)
+        self._replies.add(QUEUED)
         return True
 
     async def _info_with_keyspace(self, info: bytes) -> Reply:
@@ -726,22 +819,21 @@ class Connection(asyncio.Protocol):
         clients send a plain INFO when they connect.
         """
         with suppress(PermissionDenied):  # Do not reveal keys that this user may not read.
-            info += await self._wait_out_outage(self.account.keyspace.keyspace_info)
+            info += await self._wait_out_outage(self._conn.account.keyspace.keyspace_info)
         return info
 
     def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, COMMANDS[name].arity, len(words))
-        call = Call(name, words[1:], self.db)
-        if self._transaction.queue is not None:
-            self._transaction.queue.append(call)
-            self._reply(QUEUED)
+        call = Call(name, words[1:], self._conn.db)
+        if self.transaction.queue is not None:
+            self.transaction.queue.append(call)
+            self._replies.add(QUEUED)
             return True
         if name in KINDS and can_block(name, call.args):
             return self._start_blocking_command(call)
-        names = [store_key(key, self.db) for key in call.declared_keys()]
-        if len(names) == 1 and not (
-            name in LARGE_READS and (self._keys_in_flight or len(self._requests) > 1)
-        ):
+        names = [store_key(key, self._conn.db) for key in call.declared_keys()]
+        is_batched = name in LARGE_READS and (self._keys_in_flight or len(self._flow.requests) > 1)
+        if len(names) == 1 and not is_batched:
             busy, reads = self._keys_in_flight.get(names[0], 0), call.command.flags == "readonly"
             if busy and not (reads and busy > 0):
                 return False
@@ -751,40 +843,32 @@ class Connection(asyncio.Protocol):
         return self._start_batch(call)
 
     def _start_blocking_command(self, call: Call) -> bool:
-        if self._is_eof:
-            self.close_after_replies()
+        if self._conn.phase.is_eof:
+            self._conn.close_after_replies()
             return True
-        waiters = self.account.waiters
-        self._is_blocked = self._start_task(lambda: waiters.run_blocking(self.id, call))
-        if self._is_blocked:
-            self._replies[-1].started_at = 0.0
-        return self._is_blocked
+        waiters = self._conn.account.waiters
+        self.is_blocked = self._start_task(lambda: waiters.run_blocking(self._conn.id, call))
+        if self.is_blocked:
+            self._replies.slots[-1].started_at = 0.0
+        return self.is_blocked
 
     def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
-        account = self.account
-        executor = account.batcher
-        if executor.is_busy(name):  # Joining the key's next round costs nothing extra.
+        user, clock = self._conn.account, self._gateway.clock
+        if user.batcher.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
         try:
-            return fast_path.start_command(
-                account.kv, call, self.gateway.clock, executor.cache, account.counters
-            )
+            return fast_path.start_command(user.kv, call, clock, user.batcher.cache, user.counters)
         except Overloaded:  # Requests pile up during an outage, and the slow path can wait.
             return None
 
     def _on_fast_path_done(
-        self,
-        slot: ReplySlot,
-        call: Call,
-        name: bytes,
-        to_reply: Callable[[Any], Reply],
-        future: "asyncio.Future[Any]",
+        self, slot: ReplySlot, call: Call, name: bytes, pending: fast_path.PendingCall, _: object
     ) -> None:
         try:
-            result = future.result()
-            reply = to_reply(result)
+            result = pending.future.result()
+            reply = pending.to_reply(result)
             if self._keys_in_flight[name] > 0:
-                self.gateway.accounts.lookups[result.version != 0] += 1
+                self._gateway.accounts.lookups[result.version != 0] += 1
         except asyncio.CancelledError:  # The client has timed out.
             return
         except Exception as error:
@@ -793,29 +877,30 @@ class Connection(asyncio.Protocol):
                 self._start_slow_path(slot, call, name)
                 return
             if waits and isinstance(error, OutcomeUnknown | Disconnect):
-                self._disconnect(error)
+                self._conn.disconnect(error)
                 return
             reply = error_reply(error)
         self._release_key(name)
-        self._set_reply(slot, reply)
-        if len(self._replies) == 1 and not (self._requests or self._buffered_bytes or self._is_eof):
-            self._flush()  # No other reply can share the write, and no request is waiting.
-        elif not self._is_flush_scheduled:
+        self._replies.fill(slot, reply)
+        has_more = self._flow.requests or self._flow.buffered_bytes or self._conn.phase.is_eof
+        if len(self._replies.slots) == 1 and not has_more:
+            self._replies.flush()  # No other reply can share the write, and no request is waiting.
+        elif not self._replies.is_flush_scheduled:
             # Flush once for all replies that arrived in the same frame.
-            self._is_flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self._process_requests)
+            self._replies.is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self.process_requests)
 
     def _start_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
-        if not self._is_aborted:
+        if not self._conn.phase.is_aborted:
             task = slot.work = asyncio.ensure_future(self._retry_on_slow_path(slot, call, name))
-            self.gateway.tasks.add(task)
-            task.add_done_callback(self.gateway.tasks.discard)
+            self._gateway.tasks.add(task)
+            task.add_done_callback(self._gateway.tasks.discard)
 
     async def _retry_on_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
         await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
         self._release_key(name)
-        self._process_requests()
+        self.process_requests()
 
     def _release_key(self, name: bytes) -> None:
         busy = self._keys_in_flight.pop(name)
@@ -830,9 +915,9 @@ class Connection(asyncio.Protocol):
             return False
         calls = [call]
         size = sum(map(len, call.args))
-        self._requests.popleft()
-        while self._requests and len(calls) < BATCH_COMMANDS_MAX:
-            words = self._requests[0]
+        self._flow.requests.popleft()
+        while self._flow.requests and len(calls) < BATCH_COMMANDS_MAX:
+            words = self._flow.requests[0]
             name = words[0].decode("utf-8", "replace").lower() if words else ""
             size += sum(map(len, words))
             if name not in COMMANDS or size > BATCH_BYTES_MAX or can_block(name, words):
@@ -841,11 +926,11 @@ class Connection(asyncio.Protocol):
                 check_arity(name, COMMANDS[name].arity, len(words))
             except ErrorReply:
                 break
-            self._requests.popleft()
-            self.gateway.commands[name] += 1
-            calls.append(Call(name, words[1:], self.db))
-        slots = [self._reserve_reply() for _ in calls]
-        self._task = asyncio.ensure_future(self._run_batch(calls, slots))
+            self._flow.requests.popleft()
+            self._gateway.commands[name] += 1
+            calls.append(Call(name, words[1:], self._conn.db))
+        slots = [self._replies.reserve() for _ in calls]
+        self.task = asyncio.ensure_future(self._run_batch(calls, slots))
         return True
 
     async def _run_batch(self, calls: Sequence[Call], slots: Sequence[ReplySlot]) -> None:
@@ -856,20 +941,20 @@ class Connection(asyncio.Protocol):
         """
         if not await self._run_and_set_replies(partial(self._execute_calls, calls), slots):
             for call, slot in zip(calls, slots, strict=True):
-                if self._is_aborted:
+                if self._conn.phase.is_aborted:
                     break
-                self._process_requests()
-                if self._is_write_paused:
-                    await self._drained.wait()
+                self.process_requests()
+                if self._flow.is_write_paused:
+                    await self._flow.drained.wait()
                 await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
-        self._subscriber.barrier()
-        self._task = None
-        self._process_requests()
+        self._conn.subscriber.barrier()
+        self.task = None
+        self.process_requests()
 
     def _start_task(self, work: Callable[[], Awaitable[Reply]]) -> bool:
         if self._keys_in_flight:
             return False
-        self._task = asyncio.ensure_future(self._run_task(work, self._reserve_reply()))
+        self.task = asyncio.ensure_future(self._run_task(work, self._replies.reserve()))
         return True
 
     async def _run_task(self, work: Callable[[], Awaitable[Reply]], slot: ReplySlot) -> None:
@@ -877,10 +962,10 @@ class Connection(asyncio.Protocol):
             return [await work()]
 
         await self._run_and_set_replies(replies, [slot])
-        if self._is_blocked or self._last_command == "exec":
-            self._subscriber.barrier()
-        self._task, self._is_blocked = None, False
-        self._process_requests()
+        if self.is_blocked or self.last_command == "exec":
+            self._conn.subscriber.barrier()
+        self.task, self.is_blocked = None, False
+        self.process_requests()
 
     async def _run_and_set_replies(
         self, work: Callable[[], Awaitable[Sequence[Reply]]], slots: Sequence[ReplySlot]
@@ -889,18 +974,18 @@ class Connection(asyncio.Protocol):
         try:
             replies = await work()
         except Disconnect as reason:
-            self._disconnect(reason)
+            self._conn.disconnect(reason)
             return True
         except Exception as error:
             replies = [error_reply(error)] * len(slots)
         if not replies:
             return False
         for slot, reply in zip(slots, replies, strict=True):
-            self._set_reply(slot, reply)
+            self._replies.fill(slot, reply)
         return True
 
     async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
-        return await Deadline(self.account.batcher.executor.timeout).run(work)
+        return await Deadline(self._conn.account.batcher.executor.timeout).run(work)
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """Run commands as one transaction. Return no replies if they must run separately."""
@@ -909,7 +994,7 @@ class Connection(asyncio.Protocol):
         try:
             if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
-            replies = await self.account.batcher.run(calls)
+            replies = await self._conn.account.batcher.run(calls)
         except (ErrorReply, InvalidArgument, PermissionDenied) as error:  # Nothing was applied.
             if len(calls) > 1:
                 return []
@@ -936,15 +1021,15 @@ class Connection(asyncio.Protocol):
     # Transactions
 
     def _start_transaction_command(self, name: str, args: Sequence[bytes]) -> bool:
-        transaction = self._transaction
+        transaction = self.transaction
         queued = transaction.queue
         if name == "multi":
-            transaction.begin(self.db)
-            self._reply(OK)
+            transaction.begin(self._conn.db)
+            self._replies.add(OK)
         elif name == "watch":
             if queued is not None:
                 raise ErrorReply("ERR WATCH inside MULTI is not allowed")
-            names = [store_key(key, self.db) for key in args]
+            names = [store_key(key, self._conn.db) for key in args]
             transaction.check_watch_limit(names)
             return self._start_task(lambda: self._watch(names))
         elif name == "unwatch":
@@ -952,42 +1037,42 @@ class Connection(asyncio.Protocol):
                 return False
             if queued is None:
                 transaction.unwatch()
-                self._reply(OK)
+                self._replies.add(OK)
             else:
                 queued.append(lambda: OK)
-                self._reply(QUEUED)
+                self._replies.add(QUEUED)
         elif queued is None:
             raise ErrorReply(f"ERR {name.upper()} without MULTI")
         elif name == "discard":
             transaction.clear()
-            self.db = transaction.original_db
-            self._reply(OK)
+            self._conn.db = transaction.original_db
+            self._replies.add(OK)
         else:
             if self._keys_in_flight:
                 return False
             watched = transaction.watched
             transaction.clear()
             if transaction.is_aborted:
-                self.db = transaction.original_db
+                self._conn.db = transaction.original_db
                 # Wire format: Redis clients match the first word.
                 raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
             return self._start_task(lambda: self._execute_transaction(queued, watched))
         return True
 
     async def _watch(self, names: Sequence[bytes]) -> Reply:
-        new = [name for name in names if name not in self._transaction.watched]
+        new = [name for name in names if name not in self.transaction.watched]
         try:
             versions = await self._wait_out_outage(partial(self._read_versions, new))
         except ShardKVError:
             # The client has pipelined more commands, since WATCH never fails in Redis.
-            if self._requests or self._unparsed:
-                self._transaction.fail_watch()
+            if self._flow.requests or self._flow.unparsed:
+                self.transaction.fail_watch()
             raise
-        self._transaction.watch(versions)
+        self.transaction.watch(versions)
         return OK
 
     async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
-        ttl_results, failure = await for_each_key(self.account.kv._internals.get_ttl, names)
+        ttl_results, failure = await for_each_key(self._conn.account.kv._internals.get_ttl, names)
         if failure is not None:
             raise failure
         return {name: ttl_result.version for name, ttl_result in ttl_results.items()}
@@ -996,16 +1081,16 @@ class Connection(asyncio.Protocol):
         self, queued: Sequence[QueuedCommand], watched: dict[bytes, int]
     ) -> Reply:
         # A queued SELECT takes effect only if the transaction commits.
-        db, self.db = self.db, self._transaction.original_db
+        db, self._conn.db = self._conn.db, self.transaction.original_db
         if FAILED_WATCH in watched:
             return NULL_ARRAY
         queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
         listed = iter(await self._wait_out_outage(partial(_run_keyspace_queries, queries)))
         calls = [each for each in queued if isinstance(each, Call)]
-        replies = await self.account.batcher.run(calls, watched)
+        replies = await self._conn.account.batcher.run(calls, watched)
         if replies is None:
             return NULL_ARRAY
-        self.db = db
+        self._conn.db = db
         executed, results = iter(replies), []
         for each in queued:
             if isinstance(each, Call | KeyspaceQuery):
@@ -1013,70 +1098,6 @@ class Connection(asyncio.Protocol):
             else:
                 results.append(_run_local_command(each))
         return results
-
-    # Replies
-
-    def _reserve_reply(self) -> ReplySlot:
-        slot = ReplySlot(self.protocol, self.gateway.timer())
-        if self.replies_to_skip:
-            self.replies_to_skip -= 1
-            slot.protocol = 0
-        self._replies.append(slot)
-        return slot
-
-    def _reply(self, reply: Reply) -> None:
-        self._set_reply(self._reserve_reply(), reply)
-
-    def _set_reply(self, slot: ReplySlot, reply: Reply) -> None:
-        if not slot.protocol or self._is_disconnected:
-            slot.data = b""
-            return
-        try:
-            slot.data = data = encode(reply, slot.protocol)
-        except ErrorReply as too_long:
-            slot.data = data = encode(too_long)
-        if data and data[0] == 45:  # "-" starts an error reply.
-            self.gateway.count_error(data)
-
-    def _push(self, message: Reply) -> None:
-        """Send a push message. All earlier replies have already been written."""
-        transport = self._transport
-        if transport is not None and not transport.is_closing():
-            transport.write(encode(message, self.protocol))
-            if transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
-                transport.abort()
-
-    def _reply_and_close(self, reply: Reply) -> None:
-        self._reply(reply)
-        self.close_after_replies()
-        self._flush()
-
-    def _flush(self) -> None:
-        """Send the completed replies, up to the first one that is still pending."""
-        self._is_flush_scheduled = False
-        ready: list[bytes] = []
-        slots = self._replies
-        now, observe = self.gateway.timer(), self.gateway.latency.observe
-        while slots and (data := slots[0].data) is not None:
-            ready.append(data)
-            # Time spent blocked on a key does not count as latency.
-            if started_at := slots.popleft().started_at:
-                observe(now - started_at)
-        transport = self._transport
-        if transport is None or self._is_disconnected or self._lingering or transport.is_closing():
-            return
-        if ready:
-            self._cancel_stall_timer()
-            data = b"".join(ready)
-            capacity = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
-            self._window = max(min(capacity, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
-            transport.write(data)
-        if self._is_closing and not slots:
-            if self._is_eof or not self._may_be_sending:
-                transport.close()
-            elif self._lingering is None:
-                self._subscriber.unsubscribe_all()
-                self._lingering = LingeringClose(transport)
 
 
 def error_reply(error: Exception) -> ErrorReply:

@@ -1,6 +1,7 @@
 """The end of a connection: clients that gave up waiting, and clients that are still sending."""
 
 import asyncio
+from enum import Enum
 from typing import Final
 
 GAVE_UP_SECONDS: Final = 0.25
@@ -12,6 +13,42 @@ the replies or has only half-closed the connection, and expects its commands to 
 """
 LINGER_IDLE_SECONDS: Final = 1.0
 LINGER_SECONDS_MAX: Final = 30.0
+
+
+class Phase(Enum):
+    """How far a connection has closed. No transition leads back to an earlier phase."""
+
+    OPEN = 0
+    HALF_CLOSED = 1  # The input has ended, but the requests in it still run.
+    DISCONNECTED = 2  # Likewise, and their replies are discarded.
+    CLOSING = 3  # From here on, no more requests are accepted. Pending replies are sent.
+    REJECTING = 4  # Closing after bad input, while the client may still be sending.
+    LINGERING = 5  # The error reply has been sent; see `LingeringClose`.
+    CLOSING_AT_EOF = 6  # Closing, and the input has ended.
+    FINISHING = 7  # Disconnected, and only the commands in flight remain.
+    ABORTED = 8  # The gateway gave up on the commands, and the transport is closing.
+    DROPPED = 9  # Aborted and disconnected.
+
+    def __init__(self, rank: int) -> None:  # Attributes, because every command reads them.
+        self.is_closing, self.is_aborted = rank >= 3, rank >= 8
+        self.is_eof = rank >= 6 or self.name in ("HALF_CLOSED", "DISCONNECTED")
+        self.is_disconnected = self.name in ("DISCONNECTED", "FINISHING", "DROPPED")
+        self.is_lingering = self.name == "LINGERING"
+
+
+Trigger = Enum("Trigger", "EOF LOST CLOSE BAD_INPUT FLUSHED ABORT")
+_AFTER_EOF: Final = {Phase.HALF_CLOSED: Phase.CLOSING_AT_EOF, Phase.DISCONNECTED: Phase.FINISHING}
+TRANSITIONS: Final[dict[Trigger, dict[Phase, Phase]]] = {
+    Trigger.EOF: {Phase.OPEN: Phase.HALF_CLOSED}
+    | dict.fromkeys((Phase.CLOSING, Phase.REJECTING), Phase.CLOSING_AT_EOF),
+    Trigger.LOST: {p: Phase.FINISHING if p.is_closing else Phase.DISCONNECTED for p in Phase}
+    | dict.fromkeys((Phase.ABORTED, Phase.DROPPED), Phase.DROPPED),
+    Trigger.CLOSE: {Phase.OPEN: Phase.CLOSING, **_AFTER_EOF},
+    Trigger.BAD_INPUT: {Phase.OPEN: Phase.REJECTING, **_AFTER_EOF},
+    Trigger.FLUSHED: {Phase.REJECTING: Phase.LINGERING},
+    Trigger.ABORT: {p: Phase.DROPPED if p.is_disconnected else Phase.ABORTED for p in Phase},
+}
+"""The next phase for each trigger. A phase that is not listed stays as it is."""
 
 
 class LingeringClose:

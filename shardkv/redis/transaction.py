@@ -1,7 +1,7 @@
 """The MULTI and WATCH state of one Redis connection.
 
 This module tracks the queued commands and the watched keys, and enforces their limits. It performs
-no I/O: `Connection` decides when each command runs and sends the replies.
+no I/O: `Dispatcher` decides when each command runs and sends the replies.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -38,7 +38,7 @@ _ROWS = (
         "Q31", "requests are read without limit from a client that reads no replies",
         Edit(
             "shardkv.redis.connection",
-            "            if len(self._replies) >= self._window:\n",
+            "            if len(replies.slots) >= replies.window:\n",
             "            if False:\n",
         ),
         GATEWAY + "test_client_that_does_not_read_gets_backpressure",
