@@ -138,7 +138,7 @@ FAST := $(VENV)/fast
 FAST_STAMP := $(FAST)/.installed
 FAST_PYTHON ?= $(PYTHON)
 
-fast: $(FAST_STAMP)  ## compile the hot path for 1.1 to 1.5 times the throughput (needs a C compiler; a few minutes)
+fast: $(FAST_STAMP)  ## compile the hot path for more throughput (needs a C compiler; a few minutes)
 	@echo 'Compiled into $(FAST). Try: $(FAST)/bin/shardkv up --data ./data'
 
 $(FAST)/pyvenv.cfg:

@@ -1,7 +1,7 @@
 """Options, argument parsing and row formats shared by several commands.
 
-Read commands have `--consistency` and `--max-age`. Write commands also accept `--consistency`, for
-compatibility with other stores, but it affects only `put` and `delete` under hinted handoff.
+Read commands have `--consistency` and `--max-age`. Write commands also accept `--consistency`:
+`all` waits for every responsive replica, and `one` lets `put` and `delete` use hinted handoff.
 """
 
 import os
