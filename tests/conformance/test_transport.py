@@ -75,7 +75,7 @@ BENCHES: dict[str, tuple[Callable[[AsyncExitStack], Bench], Callable[..., None]]
 
 
 @pytest.fixture(params=sorted(BENCHES))
-def play(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
+def run_scenario(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
     """Runs a scenario on one adapter, on the loop that it needs."""
     make, run = BENCHES[request.param]
 
@@ -86,7 +86,7 @@ def play(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
     return lambda scenario: run(on_a_bench(scenario))
 
 
-Play = Callable[[Scenario], None]
+RunScenario = Callable[[Scenario], None]
 
 
 async def echo(body: bytes) -> bytes:
@@ -115,7 +115,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 @pytest.mark.smoke("grpc")
 @pytest.mark.slow
-def test_call_returns_the_response(play: Play) -> None:
+def test_call_returns_the_response(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -123,10 +123,10 @@ def test_call_returns_the_response(play: Play) -> None:
         assert await me.call(there, "echo", b"abc", timeout=SOON) == b"abc"
         assert await me.call(there, "echo", b"", timeout=SOON) == b""
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_many_calls_at_once_each_get_their_own_answer(play: Play) -> None:
+def test_many_calls_at_once_each_get_their_own_answer(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -136,10 +136,10 @@ def test_many_calls_at_once_each_get_their_own_answer(play: Play) -> None:
 
         assert await asyncio.gather(*calls) == bodies
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_slow_call_does_not_block_others(play: Play) -> None:
+def test_slow_call_does_not_block_others(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         gate = asyncio.Event()
 
@@ -159,48 +159,48 @@ def test_slow_call_does_not_block_others(play: Play) -> None:
         gate.set()
         assert await waiting == b"s"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_process_can_call_itself(play: Play) -> None:
+def test_a_process_can_call_itself(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         here, me = await bench.start(echoes)
 
         assert await me.call(here, "echo", b"a", timeout=SOON) == b"a"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_address_without_a_server_is_unreachable(play: Play) -> None:
+def test_address_without_a_server_is_unreachable(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         _, me = await bench.start()
 
         assert await outcome(me.call(bench.nowhere(), "echo", b"", timeout=SOON)) is Unreachable
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_zero_timeout_is_unreachable(play: Play) -> None:
+def test_zero_timeout_is_unreachable(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
 
         assert await outcome(me.call(there, "echo", b"", timeout=0)) is Unreachable
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_an_unknown_method_is_refused(play: Play) -> None:
+def test_an_unknown_method_is_refused(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
 
         assert await outcome(me.call(there, "nothing", b"", timeout=SOON)) == "UNIMPLEMENTED"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_refusal_keeps_its_code_and_text(play: Play) -> None:
+def test_a_refusal_keeps_its_code_and_text(run_scenario: RunScenario) -> None:
     async def refuses(_: bytes) -> bytes:
         raise Refused("FAILED_PRECONDITION", "not today")
 
@@ -213,11 +213,11 @@ def test_a_refusal_keeps_its_code_and_text(play: Play) -> None:
 
         assert (caught.value.code, caught.value.message) == ("FAILED_PRECONDITION", "not today")
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_handler_exception_is_internal_and_its_text_is_only_logged(
-    play: Play, caplog: pytest.LogCaptureFixture
+    run_scenario: RunScenario, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def fails(_: bytes) -> bytes:
         raise ValueError("a secret")
@@ -233,11 +233,11 @@ def test_handler_exception_is_internal_and_its_text_is_only_logged(
         assert "secret" not in caught.value.message
 
     with caplog.at_level(logging.ERROR):
-        play(scenario)
+        run_scenario(scenario)
     assert "a secret" in caplog.text
 
 
-def test_timeout_is_unknown_and_the_handler_keeps_running(play: Play) -> None:
+def test_timeout_is_unknown_and_the_handler_keeps_running(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         gate, ended = asyncio.Event(), asyncio.Event()
 
@@ -254,10 +254,10 @@ def test_timeout_is_unknown_and_the_handler_keeps_running(play: Play) -> None:
         async with asyncio.timeout(SOON):
             await ended.wait()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_the_server_going_away_makes_a_running_call_unknown(play: Play) -> None:
+def test_the_server_going_away_makes_a_running_call_unknown(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         begun = asyncio.Event()
 
@@ -276,10 +276,10 @@ def test_the_server_going_away_makes_a_running_call_unknown(play: Play) -> None:
         assert await call is Unknown
         assert await outcome(me.call(there, "wait", b"", timeout=SOON)) is Unreachable
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_close_lets_in_flight_calls_finish(play: Play) -> None:
+def test_close_lets_in_flight_calls_finish(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         begun = asyncio.Event()
 
@@ -298,10 +298,10 @@ def test_close_lets_in_flight_calls_finish(play: Play) -> None:
 
         assert await call == b"a"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_closing_the_caller_ends_its_calls(play: Play) -> None:
+def test_closing_the_caller_ends_its_calls(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         begun, gate = asyncio.Event(), asyncio.Event()
 
@@ -321,10 +321,10 @@ def test_closing_the_caller_ends_its_calls(play: Play) -> None:
         assert await outcome(me.call(there, "slow", b"", timeout=SOON)) is Unreachable
         gate.set()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_body_size_limit_is_exact(play: Play) -> None:
+def test_body_size_limit_is_exact(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)
         _, me = await bench.start()
@@ -334,10 +334,10 @@ def test_body_size_limit_is_exact(play: Play) -> None:
         too_much = me.call(there, "echo", body + b"x", timeout=SOON)
         assert await outcome(too_much) == "INVALID_ARGUMENT"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_frames_arrive_once_and_in_the_order_sent(play: Play) -> None:
+def test_frames_arrive_once_and_in_the_order_sent(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[bytes] = []
         there, _ = await bench.start(lambda transport: transport.listen(got.append))
@@ -353,10 +353,10 @@ def test_frames_arrive_once_and_in_the_order_sent(play: Play) -> None:
 
         assert got == frames
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_the_same_arguments_give_the_same_channel(play: Play) -> None:
+def test_the_same_arguments_give_the_same_channel(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start()
         _, me = await bench.start()
@@ -365,10 +365,10 @@ def test_the_same_arguments_give_the_same_channel(play: Play) -> None:
         assert me.channel(there, bulk=True) is me.channel(there, bulk=True)
         assert me.channel(there) is not me.channel(there, bulk=True)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_both_kinds_of_channel_reach_the_same_listener(play: Play) -> None:
+def test_both_kinds_of_channel_reach_the_same_listener(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[bytes] = []
         there, _ = await bench.start(lambda transport: transport.listen(got.append))
@@ -380,10 +380,12 @@ def test_both_kinds_of_channel_reach_the_same_listener(play: Play) -> None:
 
         assert sorted(got) == [b"bulk", b"frame"]
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(play: Play) -> None:
+def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(
+    run_scenario: RunScenario,
+) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[int] = []
         there, _ = await bench.start(
@@ -408,20 +410,20 @@ def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(play: Pla
         assert got == [len(frame)] * sent + [4]
         assert channel.queued_bytes == 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_drained_returns_immediately_on_an_empty_queue(play: Play) -> None:
+def test_drained_returns_immediately_on_an_empty_queue(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start()
         _, me = await bench.start()
 
         await me.channel(there).drained()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_frames_to_an_unreachable_peer_are_dropped_without_error(play: Play) -> None:
+def test_frames_to_an_unreachable_peer_are_dropped_without_error(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         _, me = await bench.start()
         channel = me.channel(bench.nowhere())
@@ -431,10 +433,10 @@ def test_frames_to_an_unreachable_peer_are_dropped_without_error(play: Play) -> 
             while channel.send(b"b"):  # noqa: ASYNC110 - until the channel knows
                 await asyncio.sleep(0.05)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_after_closing_every_frame_is_dropped(play: Play) -> None:
+def test_after_closing_every_frame_is_dropped(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start()
         _, me = await bench.start()
@@ -446,10 +448,10 @@ def test_after_closing_every_frame_is_dropped(play: Play) -> None:
         assert not used.send(b"b")
         assert not me.channel(there, bulk=True).send(b"b")
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_closed_peer_is_reported_once_to_its_senders(play: Play) -> None:
+def test_closed_peer_is_reported_once_to_its_senders(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         got: list[bytes] = []
         down: list[Address] = []
@@ -465,4 +467,4 @@ def test_closed_peer_is_reported_once_to_its_senders(play: Play) -> None:
         await until(lambda: down)
         assert down == [there]
 
-    play(scenario)
+    run_scenario(scenario)

@@ -52,7 +52,7 @@ class JunkServer:
         return LabServer({f"Junk.{name}": getattr(self, name) for name in names})
 
 
-def play(scenario: Scenario, number: int = 1) -> None:
+def run_scenario(scenario: Scenario, number: int = 1) -> None:
     given = os.environ.get(SEED_VARIABLE)
     seed = number if given is None else f"{given}/{number}"
 
@@ -77,7 +77,7 @@ def test_basic() -> None:
         assert await end.call("Junk.handler2", b"111") == b"handler2-111"
         assert await end.call("Junk.handler1", b"9099") == b"9099"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_types() -> None:
@@ -94,7 +94,7 @@ def test_types() -> None:
         assert await end.call("plain", b"x") == b"plain x"
         assert await end.call("async", b"x") == b"async x"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_disconnect() -> None:
@@ -106,7 +106,7 @@ def test_disconnect() -> None:
         network.enable("end", True)
         assert await end.call("Junk.handler1", b"9099") == b"9099"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_counts() -> None:
@@ -119,7 +119,7 @@ def test_counts() -> None:
 
         assert network.count(99) == 17
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_bytes() -> None:
@@ -136,7 +136,7 @@ def test_bytes() -> None:
             assert await end.call("Junk.handler7", b"107") == b"y" * 107
         assert 1800 <= network.total_bytes - first <= 2500
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_concurrent_many() -> None:
@@ -153,7 +153,7 @@ def test_concurrent_many() -> None:
         assert sum(await asyncio.gather(*(client(number) for number in range(20)))) == 200
         assert network.count(1000) == 200
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_unreliable() -> None:
@@ -171,7 +171,7 @@ def test_unreliable() -> None:
         assert 200 < answered < 280, "90% of requests and 90% of replies must arrive"
         assert 255 < network.count(1000) < 290
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_concurrent_one() -> None:
@@ -188,7 +188,7 @@ def test_concurrent_one() -> None:
         assert sorted(junk.log2) == list(range(100, 120))
         assert network.count(1000) == 20
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_regression_1() -> None:
@@ -210,7 +210,7 @@ def test_regression_1() -> None:
         assert junk.log2 == [99]
         assert network.count(1000) == 1
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("how", ["deleted", "replaced", "disabled"])
@@ -235,7 +235,7 @@ def test_killed(seed: int, how: str) -> None:
         assert await call is None
         assert loop.time() - killed <= 0.1
 
-    play(scenario, seed)
+    run_scenario(scenario, seed)
 
 
 @pytest.mark.release
@@ -249,7 +249,7 @@ def test_benchmark() -> None:
             assert await end.call("Junk.handler2", b"111") == b"handler2-111"
         assert network.count("s") == network.total_count == 100_000
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_long_delay_race() -> None:
@@ -270,7 +270,7 @@ def test_long_delay_race() -> None:
         assert await call is None
         assert asyncio.get_running_loop().time() < 7.1
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def durations(network: LabNetwork, end: LabEnd, count: int) -> Coroutine[Any, Any, list[float]]:
@@ -304,7 +304,7 @@ def test_call_to_an_unreachable_server_fails_after_a_random_delay(
         assert min(took) < 0.1 * longest
         assert network.total_count == 500
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_long_reordering_delays_two_answers_in_three() -> None:
@@ -320,7 +320,7 @@ def test_long_reordering_delays_two_answers_in_three() -> None:
         assert max(late) < 2.21
         assert 0.65 < sum(late) / len(late) < 0.75
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_delayed_reply_arrives_after_its_server_is_deleted() -> None:
@@ -340,7 +340,7 @@ def test_delayed_reply_arrives_after_its_server_is_deleted() -> None:
 
         assert answers == [b"handler2-1"] * 50
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("reordering", [False, True])
@@ -364,7 +364,7 @@ def test_call_fails_if_the_server_is_deleted_before_replying(reordering: bool, h
             loop.call_later(0.005, go, number if how == "server" else end.name)
             assert await asking is None
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_waiting_call_notices_server_deletion_at_the_next_poll() -> None:
@@ -381,7 +381,7 @@ def test_waiting_call_notices_server_deletion_at_the_next_poll() -> None:
 
         assert 0.3 < loop.time() - began < 0.3 + 2 * HOP_SECONDS_MAX
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_call_fails_if_its_handler_is_cancelled() -> None:
@@ -402,7 +402,7 @@ def test_call_fails_if_its_handler_is_cancelled() -> None:
 
         assert await asyncio.wait_for(asking, 1.0) is None
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_in_flight_reply_is_lost_with_its_server() -> None:
@@ -416,7 +416,7 @@ def test_in_flight_reply_is_lost_with_its_server() -> None:
         network.add_server("s", LabServer({"S.last": last}))
         assert await end_to(network, "s").call("S.last", b"x") is None
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_reliability_is_sampled_when_the_call_starts() -> None:
@@ -430,7 +430,7 @@ def test_reliability_is_sampled_when_the_call_starts() -> None:
         assert None in await asyncio.gather(*calls)
         assert None not in await asyncio.gather(*(end.call("Junk.handler2", b"1") for _ in calls))
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_after_cleanup_every_call_fails_at_once() -> None:
@@ -443,7 +443,7 @@ def test_after_cleanup_every_call_fails_at_once() -> None:
         assert asyncio.get_running_loop().time() == 0.0
         assert network.total_count == 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_fatal_errors_of_the_go_labs_raise_exceptions() -> None:
@@ -459,7 +459,7 @@ def test_fatal_errors_of_the_go_labs_raise_exceptions() -> None:
         await end.call("Junk.nothing", b"")
 
     with pytest.raises(Unhandled, match=r"unknown method 'Junk\.nothing'"):
-        play(scenario)
+        run_scenario(scenario)
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -473,7 +473,7 @@ def test_non_bytes_reply_error_names_the_handler(waits: bool) -> None:
         await end_to(network, "s").call("Raft.Vote", b"")
 
     with pytest.raises(Unhandled, match=r"the handler of 'Raft\.Vote' must return bytes, got None"):
-        play(scenario)
+        run_scenario(scenario)
 
 
 def test_deleted_end_behaves_like_a_disabled_one() -> None:
@@ -484,4 +484,4 @@ def test_deleted_end_behaves_like_a_disabled_one() -> None:
 
         assert await end.call("Junk.handler2", b"1") is None
 
-    play(scenario)
+    run_scenario(scenario)

@@ -76,7 +76,7 @@ def test_the_move_neither_loses_nor_reorders_a_message() -> None:
                 await asyncio.sleep(0)
         await (writing or asyncio.sleep(0))
 
-    async def play(seed: int) -> bool:
+    async def run_seed(seed: int) -> bool:
         rng, loop = Random(seed), asyncio.get_running_loop()
         grpc, direct = Pipe.pair(rng), Pipe.pair(rng)
         established = loop.create_future(), loop.create_future()
@@ -101,7 +101,7 @@ def test_the_move_neither_loses_nor_reorders_a_message() -> None:
         return all(pipe.count > 1 for pipe in (*grpc, *direct))
 
     async def scenario() -> None:
-        moved_midway = [await play(seed) for seed in range(40)]
+        moved_midway = [await run_seed(seed) for seed in range(40)]
         assert sum(moved_midway) > 10
 
     run(scenario())

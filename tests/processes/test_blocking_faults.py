@@ -84,7 +84,7 @@ class Faults:
         proxied_cluster.start(self._cluster, name, self._links)
 
 
-def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
+def run_with_faults(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
     """Run the workers through the faults, and check everything that they saw."""
     settings: dict[str, str] = {}
     env: dict[str, str] = {}
@@ -162,11 +162,11 @@ def assert_coverage(load: BlockingLoad) -> None:
 def test_calls_are_linearizable_through_one_fault_of_each_kind(
     tmp_path: Path, protected: bool
 ) -> None:
-    play(tmp_path, SHORT, protected=protected)
+    run_with_faults(tmp_path, SHORT, protected=protected)
 
 
 @pytest.mark.real
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "tls and a limited user"])
 def test_calls_are_linearizable_through_repeated_faults(tmp_path: Path, protected: bool) -> None:
-    play(tmp_path, LONG, protected=protected)
+    run_with_faults(tmp_path, LONG, protected=protected)

@@ -197,7 +197,7 @@ def is_delivered(cluster: Cluster) -> bool:
     return [node["kept"] and node["kept"]["keys"] for node in nodes] == [0] * len(cluster.nodes)
 
 
-async def play(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
+async def run_seed(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
     enter, nodes = stack.enter_async_context, cluster.nodes
     links = [
         await enter(Links({name: Address(getattr(node, port)) for name, node in nodes.items()}))
@@ -240,7 +240,7 @@ def test_every_acknowledged_write_is_accounted_for(tmp_path: Path) -> None:
 
     async def whole(cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:
-            await play(cluster, stack, seed)
+            await run_seed(cluster, stack, seed)
 
     with running(tmp_path, nodes=nodes, settings=SETTINGS) as cluster:
         run(whole(cluster), 280)

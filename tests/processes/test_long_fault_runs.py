@@ -36,7 +36,7 @@ KILL_EVERY_SECONDS = 3.0
 Body = Callable[[Cluster, StatusPoller, Load], Coroutine[Any, Any, None]]
 
 
-def play(
+def run_under_load(
     directory: Path,
     body: Body,
     *,
@@ -77,7 +77,7 @@ def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
             await asyncio.to_thread(cluster.restart, leader)
             await after(begun + KILL_EVERY_SECONDS - time.monotonic())
 
-    play(tmp_path, body)
+    run_under_load(tmp_path, body)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
@@ -98,7 +98,7 @@ def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
                     disk.mount()
                 await asyncio.to_thread(cluster.start, "--nodes", "3")
 
-        play(tmp_path, body, data=disk.path / "data")
+        run_under_load(tmp_path, body, data=disk.path / "data")
 
 
 def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_3_the_leader_is_paused_for_two_to_ten_election_timeouts(tmp_path: Path)
             cluster.resume(leader)
             await load.wait_for_operations(300)
 
-    play(tmp_path, body)
+    run_under_load(tmp_path, body)
 
 
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
@@ -137,7 +137,7 @@ def test_8_disk_error_on_the_leader_stops_only_that_node(tmp_path: Path, call: s
             await asyncio.to_thread(cluster.restart, leader)
             await poller.wait_caught_up(40)
 
-    play(tmp_path, body)
+    run_under_load(tmp_path, body)
 
 
 def files_of(cluster: Cluster, name: str) -> list[str]:
@@ -185,7 +185,7 @@ def test_9_a_leader_whose_disk_is_slow_does_not_hold_up_its_group(tmp_path: Path
                 end(strace)
             await poller.wait_caught_up(40)
 
-    play(tmp_path, body)
+    run_under_load(tmp_path, body)
 
 
 def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ def test_7_a_disk_fills_up_on_the_leader_and_then_on_a_follower(tmp_path: Path) 
             await asyncio.to_thread(cluster.restart, victim)
             await poller.wait_caught_up(40)
 
-    play(tmp_path, body)
+    run_under_load(tmp_path, body)
 
 
 def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
         print(f"{refused} of 12 damages were refused")
         assert refused >= 5
 
-    play(tmp_path, body, seconds=300)
+    run_under_load(tmp_path, body, seconds=300)
 
 
 def times_up(data: Path) -> int:
@@ -297,4 +297,4 @@ def test_11_shards_migrate_continuously_while_nodes_are_killed(tmp_path: Path) -
             await operator.settle()
             await after(begun + 2.0 - time.monotonic())
 
-    play(tmp_path, body, groups=2, shards=8, seconds=300)
+    run_under_load(tmp_path, body, groups=2, shards=8, seconds=300)

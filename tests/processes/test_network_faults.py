@@ -29,7 +29,7 @@ LENGTHS = [
 ]
 
 
-def play(
+def run_scenario(
     directory: Path,
     scenario: Scenario,
     cycles: int,
@@ -88,7 +88,7 @@ async def one_way(
 def test_a_leader_that_is_cut_off_one_way_is_replaced(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
-    play(tmp_path, one_way, 2 * cycles, operations)
+    run_scenario(tmp_path, one_way, 2 * cycles, operations)
 
 
 async def partial(
@@ -115,7 +115,7 @@ async def load_leader(poller: StatusPoller) -> str:
 def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
-    play(tmp_path, partial, max(1, cycles // 2), operations, nodes=5)
+    run_scenario(tmp_path, partial, max(1, cycles // 2), operations, nodes=5)
 
 
 async def far_apart(
@@ -144,7 +144,7 @@ def test_cluster_tolerates_slow_stalled_and_broken_links(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
     # A response takes 0.1 s, so many clients are needed to reach the request rate.
-    play(tmp_path, far_apart, cycles, operations, clients=64)
+    run_scenario(tmp_path, far_apart, cycles, operations, clients=64)
 
 
 async def noise(
@@ -171,4 +171,4 @@ async def noise(
 def test_cluster_tolerates_garbage_refused_connections_and_low_bandwidth(
     tmp_path: Path, cycles: int, operations: int
 ) -> None:
-    play(tmp_path, noise, cycles, operations)
+    run_scenario(tmp_path, noise, cycles, operations)

@@ -661,7 +661,7 @@ class Script:
     what: str
     breaks: Break
     caught_by: tuple[str, ...]
-    play: Callable[[ChaosWorld], Coroutine[Any, Any, None]]
+    scenario: Callable[[ChaosWorld], Coroutine[Any, Any, None]]
     size: int = 3
     config: RaftConfig = QUICK
 
@@ -794,13 +794,13 @@ SCRIPTS: Final = (
 )  # fmt: skip
 
 
-def play(script: Script) -> None:
+def run_script(script: Script) -> None:
     chosen = Knobs(size=script.size, faults=(), config=script.config, compaction=LONG_LOGS)
 
     async def main() -> None:
         world = ChaosWorld(1, chosen)
         await world.grow()
-        await script.play(world)
+        await script.scenario(world)
         world.oracle.check()
 
     run(main())
@@ -808,7 +808,7 @@ def play(script: Script) -> None:
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=[f"{s.id}-{s.what}" for s in SCRIPTS])
 def test_script_passes_without_mutation(script: Script) -> None:
-    play(script)
+    run_script(script)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=[f"{s.id}-{s.what}" for s in SCRIPTS])
@@ -816,6 +816,6 @@ def test_script_detects_broken_safeguard(script: Script, monkeypatch: pytest.Mon
     script.breaks(monkeypatch)
 
     with pytest.raises(AssertionError) as caught:
-        play(script)
+        run_script(script)
 
     assert str(caught.value).partition(":")[0] in script.caught_by, caught.value

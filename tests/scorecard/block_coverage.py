@@ -17,7 +17,7 @@ import pytest
 
 from tests.conftest import REAL
 from tests.scorecard.block_instrumentation import ROOT, Flags
-from tests.scorecard.forked import TrialResult, play
+from tests.scorecard.forked import TrialResult, run_tests
 
 TESTS: Final = ROOT / ".venv" / "block-coverage"
 QUICK: Final = ("-m", "not real and not release")
@@ -46,7 +46,7 @@ def reach(items: Sequence[pytest.Item]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         flags = Flags(patch)
         for keep, those in groupby(left, _kept):
-            results = [*play([*those], before=flags.take, ask=flags.take)]
+            results = [*run_tests([*those], before=flags.take, ask=flags.take)]
             keep.write_text("".join(json.dumps(one) + "\n" for one in results))
             seconds, failed = sum(one.seconds for one in results), [*_failed(results)]
             print(f"{seconds:6.1f} s {len(results):4} tests {keep.name}", *failed, flush=True)

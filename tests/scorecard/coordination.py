@@ -46,15 +46,17 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(12)):
-            play = partial(lives.run_ttl_workload, seed, **more)
-            yield Trial(f"TTL workload, seed {seed}", lambda p=play: _quietly(p))
+            workload = partial(lives.run_ttl_workload, seed, **more)
+            yield Trial(f"TTL workload, seed {seed}", lambda p=workload: _quietly(p))
 
     return trials
 
 
-def scenario(play: Any) -> Callable[[], Iterator[Trial]]:
+def scenario(workload: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        yield Trial(f"script `{play.__name__}`", lambda: _quietly(simulated_ttl.run_scenario, play))
+        yield Trial(
+            f"script `{workload.__name__}`", lambda: _quietly(simulated_ttl.run_scenario, workload)
+        )
 
     return trials
 

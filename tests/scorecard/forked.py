@@ -36,14 +36,14 @@ class TrialResult(NamedTuple):
     """What was asked for after it."""
 
 
-def play(
+def run_tests(
     items: Sequence[pytest.Item],
     *,
     before: Callable[[], object] = lambda: None,
     ask: Callable[[], list[str]] = list,
     usual: Callable[[pytest.Item], float] = lambda item: 60.0,
 ) -> Generator[TrialResult, None, None]:
-    """Play tests in a new process, and yield each as it ends, until the caller has enough.
+    """Run tests in a new process, and yield each as it ends, until the caller has enough.
 
     Args:
         before: Called there first.
@@ -117,7 +117,7 @@ def _own(who: int = resource.RUSAGE_SELF) -> float:
 
 
 def found(paths: Sequence[str], use: Callable[[pytest.Session], None], *options: str) -> int:
-    """Let pytest find tests, and call `use` when it would play them."""
+    """Let pytest find tests, and call `use` when it would run them."""
 
     class Plugin:
         def pytest_collectreport(self, report: pytest.CollectReport) -> None:

@@ -29,7 +29,7 @@ import pytest
 from tests.scorecard.block_coverage import IN_PROCESS, QUICK, reach, reached
 from tests.scorecard.block_instrumentation import block_at, blocks
 from tests.scorecard.edits import replace_functions
-from tests.scorecard.forked import TrialResult, found, play
+from tests.scorecard.forked import TrialResult, found, run_tests
 
 _COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,
@@ -118,7 +118,7 @@ def sources(path: Path) -> list[Path]:
 
 
 def try_out(session: pytest.Session, chosen: argparse.Namespace) -> None:
-    """Make each mistake, and play the tests that run its block, the cheapest first."""
+    """Make each mistake, and run the tests that run its block, the cheapest first."""
     first, _, last = chosen.lines.partition("-")
     made = [
         (path, mistake)
@@ -134,7 +134,7 @@ def try_out(session: pytest.Session, chosen: argparse.Namespace) -> None:
     for path, mistake in made:
         block = block_at(every, path.resolve(), mistake.line)
         tests = [test for test in known.who_runs({block.key} if block else ()) if test in items]
-        trials = play(
+        trials = run_tests(
             [items[test] for test in tests],
             before=partial(_make, path, mistake),
             usual=lambda item: known.seconds[item.nodeid],

@@ -118,7 +118,7 @@ def _broken(breaks: consensus.Break, trial: Trial) -> BaseException | None:
 
 def _fails(trial: Trial) -> BaseException | None:
     try:
-        trial.play()
+        trial.run()
     except FAILURES as error:
         return error
     return None

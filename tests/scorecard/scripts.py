@@ -39,7 +39,7 @@ from tests.raft.test_safeguards import Safeguard
 from tests.scorecard import raft_host, sharding
 from tests.scorecard.trials import Row, Trial, _quietly, chaos, cluster, tests
 from tests.simulation.test_field_bugs_shards import A, B, Scene
-from tests.simulation.test_field_bugs_shards import play as play_shards
+from tests.simulation.test_field_bugs_shards import run_script as run_shard_script
 from tests.support.chaos import ChaosWorld, Knobs
 from tests.support.hosts import GID, UUID
 from tests.support.raft_scripts import LONG_LOGS, QUICK, led, others
@@ -49,12 +49,12 @@ Patch = pytest.MonkeyPatch
 MEMBERS = ("members", "isolate", "slow disk", "crash")
 
 
-def script(play: Callable[..., None], *arguments: Any) -> Callable[[], Iterator[Trial]]:
+def script(test: Callable[..., None], *arguments: Any) -> Callable[[], Iterator[Trial]]:
     """One scenario. Its assertions begin with the invariant that is broken."""
 
     def trials() -> Iterator[Trial]:
-        name = play.__name__.removeprefix("test_")
-        yield Trial(f"script `{name}`", partial(_quietly, play, *arguments))
+        name = test.__name__.removeprefix("test_")
+        yield Trial(f"script `{name}`", partial(_quietly, test, *arguments))
 
     return trials
 
@@ -245,7 +245,7 @@ async def _two_administrators(scene: Scene) -> None:
 
 def two_administrators() -> None:
     """F31: both have read one configuration, and change it at once."""
-    play_shards(_two_administrators, 1)
+    run_shard_script(_two_administrators, 1)
 
 
 # What is taken away

@@ -28,7 +28,7 @@ NAMELESS = "H1"
 @dataclass(frozen=True)
 class Trial:
     name: str
-    play: Callable[[], None]
+    run: Callable[[], None]
 
 
 @dataclass(frozen=True)
@@ -105,8 +105,8 @@ def chaos(guard: consensus.Safeguard) -> Callable[[], Iterator[Trial]]:
 
 def scripted(script: consensus.Script) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        name = script.play.__name__
-        yield Trial(f"script `{name}`", lambda: consensus.play(script))
+        name = script.scenario.__name__
+        yield Trial(f"script `{name}`", lambda: consensus.run_script(script))
 
     return trials
 
@@ -155,10 +155,10 @@ def first_of(*kinds: Callable[[], Iterator[Trial]]) -> Callable[[], Iterator[Tri
     return trials
 
 
-def _quietly(play: Callable[..., object], *args: object) -> None:
+def _quietly(action: Callable[..., object], *args: object) -> None:
     """Play; what a broken node would print is of no interest."""
     with contextlib.redirect_stderr(io.StringIO()):
-        play(*args)
+        action(*args)
 
 
 class _Failures:

@@ -36,10 +36,10 @@ def wrong(seed: int, config: ScenarioConfig) -> cli.Result:
 def campaign(
     monkeypatch: pytest.MonkeyPatch,
     flags: str,
-    play: Callable[[int, ScenarioConfig], cli.Result],
+    fake_run: Callable[[int, ScenarioConfig], cli.Result],
 ) -> int:
-    """Return a campaign's exit status, with `play` as the run and threads instead of processes."""
-    monkeypatch.setattr(cli, "run_seed", play)
+    """Return a campaign's exit status, running `fake_run` on threads instead of processes."""
+    monkeypatch.setattr(cli, "run_seed", fake_run)
     monkeypatch.setattr(multiprocessing, "get_context", lambda method: Threads)
     return cli.simulate(parser().parse_args(["simulate", *flags.split()]))
 
@@ -55,7 +55,7 @@ def test_failure_is_reported_when_budget_ends_during_earlier_seed(
     now, others_are_over = [0.0], Event()
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
 
-    def play(seed: int, config: ScenarioConfig) -> cli.Result:
+    def fake_run(seed: int, config: ScenarioConfig) -> cli.Result:
         if seed == 1:
             assert others_are_over.wait(60)
         if seed < 3:
@@ -64,7 +64,7 @@ def test_failure_is_reported_when_budget_ends_during_earlier_seed(
         others_are_over.set()
         return wrong(seed, config)
 
-    status = campaign(monkeypatch, "--seeds 1..9 --jobs 2 --budget 10 --shrink-seconds 0", play)
+    status = campaign(monkeypatch, "--seeds 1..9 --jobs 2 --budget 10 --shrink-seconds 0", fake_run)
 
     told = capsys.readouterr().out
     assert status == 1
@@ -82,12 +82,12 @@ def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     corpus.write_text("5 --topology T1 --faults ruin,crash # L1: why\n")
     tried = []
 
-    def play(seed: int, config: ScenarioConfig, **_: Any) -> cli.Result:
+    def fake_run(seed: int, config: ScenarioConfig, **_: Any) -> cli.Result:
         tried.append(config)
         return (wrong if config.faults == ("ruin", "crash") else right)(seed, config)
 
     flags = f"--corpus {corpus} --seeds 1..9 --jobs {jobs}"
-    campaign(monkeypatch, flags, play)
+    campaign(monkeypatch, flags, fake_run)
 
     told = capsys.readouterr().out
     assert "replay: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in told
@@ -99,7 +99,7 @@ def test_failed_corpus_seed_is_replayed_with_its_own_flags(
 def test_failure_with_string_seed_is_shrunk(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def play(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
+    def fake_run(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
         if config.topology != "T0" or "loss" in (config.faults or ()):
             run: Any = SimpleNamespace(observer=SimpleNamespace(last=[]), history=History())
             raise RunFailed(InvariantBroken("C1", "stale"), run)
@@ -107,7 +107,7 @@ def test_failure_with_string_seed_is_shrunk(
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(cli, "play", play)
+    monkeypatch.setattr(cli, "play", fake_run)
     flags = "simulate --seed word --faults loss,crash --seconds 2 --clients 1"
 
     assert cli.simulate(parser().parse_args(flags.split())) == 1
@@ -124,12 +124,12 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
     """A single run would pass, because nondeterminism shows only when two runs are compared."""
     scenarios = count()
 
-    def play(seed: int, config: ScenarioConfig) -> tuple[Outcome, History]:
+    def fake_run(seed: int, config: ScenarioConfig) -> tuple[Outcome, History]:
         outcome = right(next(scenarios), config).outcome
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(cli, "play", play)
+    monkeypatch.setattr(cli, "play", fake_run)
 
     def told(command: str) -> str:
         assert cli.simulate(parser().parse_args(command.split())) == 1
@@ -168,13 +168,13 @@ def test_printed_replay_command_reproduces_the_config(
 ) -> None:
     started: list[tuple[int | str, ScenarioConfig]] = []
 
-    def play(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
+    def fake_run(seed: int | str, config: ScenarioConfig, **_: Any) -> tuple[Outcome, History]:
         started.append((seed, config))
         outcome = right(1, config).outcome
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(cli, "play", play)
+    monkeypatch.setattr(cli, "play", fake_run)
     cli.simulate(parser().parse_args(["simulate", *flags]))
     cli.simulate(parser().parse_args(shlex.split(replay_command(*started[0]))[3:]))
 

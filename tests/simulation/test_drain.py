@@ -121,7 +121,7 @@ class Scene:
         return "\n".join(leader.healer.health_report().why)
 
 
-def play(
+def run_scenario(
     scenario: Callable[[Scene], Awaitable[None]],
     zones: str,
     policy: HealPolicy = HEALING,
@@ -171,7 +171,7 @@ def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
         for gid in GIDS:
             assert sorted(went[gid] for went in moved.values()) == ["n4", "n5", "n6"]
 
-    play(scenario, "------", policy)
+    run_scenario(scenario, "------", policy)
 
 
 @either_way
@@ -190,7 +190,7 @@ def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy
         assert await scene.states() == {"n1": DRAINED, "n4": DRAINED}
         assert holds(scene.cluster, "n1") == holds(scene.cluster, "n4") == []
 
-    play(scenario, "-----", policy, seed=seed)
+    run_scenario(scenario, "-----", policy, seed=seed)
 
 
 def test_healer_finishes_interrupted_drain_across_failover() -> None:
@@ -205,7 +205,7 @@ def test_healer_finishes_interrupted_drain_across_failover() -> None:
 
         assert scene.voters() == [["n1", "n3", "n4"]] * 2
 
-    play(scenario, "----")
+    run_scenario(scenario, "----")
 
 
 def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
@@ -220,7 +220,7 @@ def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
 
         assert await scene.states() == {"n1": CORDONED, "n2": DRAINED, "n3": DRAINED}
 
-    play(scenario, "-----")
+    run_scenario(scenario, "-----")
 
 
 def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
@@ -238,7 +238,7 @@ def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
         assert await scene.states() == {"n3": DRAINED}
         assert scene.voters() == [["n1", "n2", "n4"]] * 2
 
-    play(scenario, "----")
+    run_scenario(scenario, "----")
 
 
 def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> None:
@@ -254,7 +254,7 @@ def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> 
         await scene.reaches(n2=DRAINED, n4=DRAINED)
         assert scene.voters() == [["n1", "n3", "n6"]] * 2
 
-    play(scenario, "-----")
+    run_scenario(scenario, "-----")
 
 
 @either_way
@@ -272,7 +272,7 @@ def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealP
 
         assert await command == {"n3": {0: "n5", 1: "n5"}}
 
-    play(scenario, "abccc" if rival == "drained" else "abcac", policy)
+    run_scenario(scenario, "abccc" if rival == "drained" else "abcac", policy)
 
 
 def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
@@ -293,7 +293,7 @@ def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
         await asyncio.sleep(4)
         assert scene.voters() == [["n1", "n2", "n3"]] * 2
 
-    play(scenario, "----")
+    run_scenario(scenario, "----")
 
 
 @pytest.mark.parametrize("driver", ["command", "healing"])
@@ -306,7 +306,7 @@ def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
 
         await scene.settles_on("n1", "n2", "n5")
 
-    play(scenario, "abcac", NO_HEALING if driver == "command" else HEALING)
+    run_scenario(scenario, "abcac", NO_HEALING if driver == "command" else HEALING)
 
 
 def test_a_node_that_is_down_can_be_drained() -> None:
@@ -315,7 +315,7 @@ def test_a_node_that_is_down_can_be_drained() -> None:
 
         assert await scene.drain("n1") == {"n1": {0: "n4", 1: "n4"}}
 
-    play(scenario, "----", NO_HEALING)
+    run_scenario(scenario, "----", NO_HEALING)
 
 
 def test_no_command_places_anything_on_a_cordoned_node() -> None:
@@ -344,7 +344,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
 
         await (await scene.relocation()).apply_changes([MemberChange(1, ("n4",))])
 
-    play(scenario, "----")
+    run_scenario(scenario, "----")
 
 
 @pytest.mark.patches
@@ -373,7 +373,7 @@ def test_a_replica_approved_before_a_drain_is_not_created_after_it(
             await adding
         assert holds(scene.cluster, "n4") == []
 
-    play(scenario, "----", NO_HEALING)
+    run_scenario(scenario, "----", NO_HEALING)
 
 
 def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> None:
@@ -387,7 +387,7 @@ def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> No
 
         assert list((await scene.admin.query()).groups) == [1]
 
-    play(scenario, "----", NO_HEALING)
+    run_scenario(scenario, "----", NO_HEALING)
 
 
 def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
@@ -402,7 +402,7 @@ def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
 
         await scene.settles_on("n1", "n2", "n4")
 
-    play(scenario, "----")
+    run_scenario(scenario, "----")
 
 
 def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
@@ -414,7 +414,7 @@ def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
 
         await scene.settles_on("n2", "n3", "n4")
 
-    play(scenario, "aabcb")
+    run_scenario(scenario, "aabcb")
 
 
 def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
@@ -427,7 +427,7 @@ def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
 
         await until(lambda: all("n3" in each for each in scene.voters()), 40, "zone c is used")
 
-    play(scenario, "abcb")
+    run_scenario(scenario, "abcb")
 
 
 @pytest.mark.parametrize("tool", ["current", "0.3.0"])
@@ -452,7 +452,7 @@ def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool
         await until(lambda: voters(scene.cluster, 2) == list(old), 30, "they get a group")
         assert await scene.states() == {}
 
-    play(scenario, "------")
+    run_scenario(scenario, "------")
 
 
 def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
@@ -470,7 +470,7 @@ def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
 
         await scene.reaches()
 
-    play(scenario, "abca")
+    run_scenario(scenario, "abca")
 
 
 @pytest.mark.patches
@@ -505,7 +505,9 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
         await scene.reaches(n5=DRAINED)
 
     monkeypatch.setattr(Healer, "_record_states", records_nothing)
-    play(scenario, "abcaa", replace(HEALING, stable_seconds=inf), migrated=False)  # no new groups
+    run_scenario(
+        scenario, "abcaa", replace(HEALING, stable_seconds=inf), migrated=False
+    )  # no new groups
 
 
 @pytest.mark.parametrize("seed", some(range(12)))
@@ -550,7 +552,7 @@ def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
         checking.cancel()
         assert all(len(each) >= 3 for each in scene.voters())
 
-    play(scenario, "--------", seed=seed)
+    run_scenario(scenario, "--------", seed=seed)
 
 
 @either_way
@@ -574,7 +576,7 @@ def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy)
         controller = "n4" if fault == "small disk" else "n5"  # The controller's replica is tiny.
         assert scene.voters() == [["n1", "n2", controller], ["n1", "n2", "n5"]]
 
-    play(scenario, "-----", policy)
+    run_scenario(scenario, "-----", policy)
 
 
 def test_a_drain_waits_for_a_link_that_recovers() -> None:
@@ -587,7 +589,7 @@ def test_a_drain_waits_for_a_link_that_recovers() -> None:
 
         assert scene.voters() == [["n1", "n2", "n4"]] * 2
 
-    play(scenario, "----", NO_HEALING)
+    run_scenario(scenario, "----", NO_HEALING)
 
 
 @pytest.mark.slow
@@ -603,7 +605,7 @@ def test_a_drain_that_gives_up_a_zone_is_refused(down: str) -> None:
 
         assert await scene.states() == {}
 
-    play(scenario, "abca", NO_HEALING)
+    run_scenario(scenario, "abca", NO_HEALING)
 
 
 @pytest.mark.slow
@@ -624,7 +626,7 @@ def test_the_healer_keeps_the_zone_of_a_draining_node_until_it_is_overridden() -
         await moves.apply_changes(changes)
         await scene.reaches(n3=DRAINED)
 
-    play(scenario, "abca")
+    run_scenario(scenario, "abca")
 
 
 @pytest.mark.slow
@@ -639,7 +641,7 @@ def test_the_moves_of_a_drain_are_assessed_together(zones: str, is_safe: bool) -
             with pytest.raises(MembersRefused, match=r"domain.*nothing was changed"):
                 await scene.drain("n2", "n3")
 
-    play(scenario, zones, NO_HEALING)
+    run_scenario(scenario, zones, NO_HEALING)
 
 
 @pytest.mark.slow
@@ -656,4 +658,4 @@ def test_draining_a_dead_node_warns_if_it_may_give_up_a_zone(zones: str, warning
 
         assert sum("failure domain, unless n3" in line for line in lines) == warnings
 
-    play(scenario, zones, NO_HEALING)
+    run_scenario(scenario, zones, NO_HEALING)

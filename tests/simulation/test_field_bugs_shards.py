@@ -64,7 +64,9 @@ class Scene:
         return list(islice((key for key in every if routing(key.encode()) == shard), count))
 
 
-def play(script: Callable[[Scene], Coroutine[Any, Any, None]], seed: int, **options: Any) -> None:
+def run_script(
+    script: Callable[[Scene], Coroutine[Any, Any, None]], seed: int, **options: Any
+) -> None:
     """Run a script on a new cluster, and fail if a checker reports a violation."""
 
     async def main() -> None:
@@ -118,7 +120,7 @@ def test_dgraph_2338_no_insert_is_lost_during_shard_move(seed: int) -> None:
     at the source after the transfer had passed its key. Here, six clients insert while the shard
     moves back and forth.
     """
-    play(dgraph_2338, seed)
+    run_script(dgraph_2338, seed)
 
 
 async def dgraph_4496(scene: Scene) -> None:
@@ -147,7 +149,7 @@ def test_dgraph_4496_nothing_reads_as_absent_during_a_move(seed: int) -> None:
     The target served reads before it had received the tablet, and the source served them after it
     had deleted the tablet.
     """
-    play(dgraph_4496, seed)
+    run_script(dgraph_4496, seed)
 
 
 async def dgraph_8581(scene: Scene) -> None:
@@ -178,7 +180,7 @@ def test_dgraph_8581_shard_moved_away_and_back_is_readable(seed: int) -> None:
     Here, a shard makes three round trips and every owner writes to it. The log is short, so that
     snapshots carry the shard too.
     """
-    play(dgraph_8581, seed, compaction=SHORT_LOGS)
+    run_script(dgraph_8581, seed, compaction=SHORT_LOGS)
 
 
 async def jetcd_0_8_2(scene: Scene) -> None:
@@ -224,7 +226,7 @@ def test_jetcd_0_8_2_retry_does_not_duplicate_write(seed: int) -> None:
     been applied. Here, responses are lost at each node in turn while the shard moves, so that the
     retry often goes to a different group than the first attempt.
     """
-    play(jetcd_0_8_2, seed)
+    run_script(jetcd_0_8_2, seed)
 
 
 # Injected bugs that these tests must detect
@@ -278,7 +280,7 @@ def test_scenario_detects_its_injected_bug(bug: Bug, monkeypatch: pytest.MonkeyP
 
     for seed in range(3):
         try:
-            play(bug.script, seed, **bug.options)
+            run_script(bug.script, seed, **bug.options)
         except NOTICED:
             return
     pytest.fail("nothing was noticed")

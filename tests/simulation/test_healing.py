@@ -26,7 +26,7 @@ from tests.support.healing_cluster import (
     controller,
     healer,
     next_replica_ids,
-    play,
+    run_scenario,
     until,
     voters,
 )
@@ -91,7 +91,7 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
         )
         assert clients.acknowledged > 100
 
-    play(scenario, f"{seed}/{victim}")
+    run_scenario(scenario, f"{seed}/{victim}")
 
 
 def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
@@ -109,7 +109,7 @@ def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
         ]
         assert max(held) - min(held) <= 1
 
-    play(scenario, "fewest")
+    run_scenario(scenario, "fewest")
 
 
 @pytest.mark.release
@@ -130,7 +130,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
             )
         await clients.stop_and_check()
 
-    play(scenario, "two")
+    run_scenario(scenario, "two")
 
 
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
@@ -150,7 +150,7 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
         await until(lambda: is_replicated_without(cluster), 10.0, "they came back, and all is well")
         assert set(next_replica_ids(cluster).values()) == {4}, "no replica may be created"
 
-    play(scenario, "together")
+    run_scenario(scenario, "together")
 
 
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
@@ -176,7 +176,7 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
         ]
         assert done.endswith("n3 is back")
 
-    play(scenario, "returns", nodes=7, groups=1)
+    run_scenario(scenario, "returns", nodes=7, groups=1)
 
 
 def test_dead_replacement_node_is_replaced_by_another() -> None:
@@ -189,7 +189,7 @@ def test_dead_replacement_node_is_replaced_by_another() -> None:
             lambda: is_replicated_without(cluster, "n3", "n7"), 2 * (GRACE + BOUND), "whole"
         )
 
-    play(scenario, "successor dies", nodes=7, groups=1)
+    run_scenario(scenario, "successor dies", nodes=7, groups=1)
 
 
 @pytest.mark.slow
@@ -213,7 +213,7 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
 
         assert all("n2" in voters(cluster, gid) for gid in cluster.placement)
 
-    play(scenario, "too late")
+    run_scenario(scenario, "too late")
 
 
 @pytest.mark.release
@@ -233,7 +233,7 @@ def test_a_flapping_node_is_left_alone() -> None:
         assert next_replica_ids(cluster) == ids, "no replica may be created"
         await clients.stop_and_check()
 
-    play(scenario, "flaps")
+    run_scenario(scenario, "flaps")
 
 
 @pytest.mark.slow
@@ -256,7 +256,7 @@ def test_node_partitioned_only_from_controller_is_not_dead() -> None:
         assert found["n5"] == "suspect"
         assert {health for name, health in found.items() if name != "n5"} == {"alive"}
 
-    play(scenario, "cut off")
+    run_scenario(scenario, "cut off")
 
 
 @pytest.mark.release
@@ -281,7 +281,7 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
         await until(lambda: is_replicated_without(cluster, str(at.name)), BOUND, "still so")
         await clients.stop_and_check()
 
-    play(scenario, "partition")
+    run_scenario(scenario, "partition")
 
 
 @pytest.mark.slow
@@ -301,7 +301,7 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
         await until(lambda: is_replicated_without(cluster), BOUND, "whole")
         assert next_replica_ids(cluster) == ids, "no replica may be created"
 
-    play(scenario, "stood still")
+    run_scenario(scenario, "stood still")
 
 
 @pytest.mark.slow
@@ -322,7 +322,7 @@ def test_orphaned_learner_is_removed() -> None:
             "the operator must get time to create the replica"
         )
 
-    play(scenario, "orphan")
+    run_scenario(scenario, "orphan")
 
 
 @pytest.mark.slow
@@ -347,7 +347,7 @@ def test_healer_does_not_cancel_operator_replacement() -> None:
         await assert_holds_for(2 * GRACE, lambda: next_replica_ids(cluster) == ids, "and stays so")
         assert str(leaving.node) not in voters(cluster, gid)
 
-    play(scenario, "operator")
+    run_scenario(scenario, "operator")
 
 
 @pytest.mark.release
@@ -367,7 +367,7 @@ def test_leaders_are_colocated_after_full_restart() -> None:
         await assert_holds_for(30.0, lambda: leads(cluster) == counts, "nobody hands anything on")
         await clerk.put("key", "value")
 
-    play(scenario, "gather", nodes=3, groups=5)
+    run_scenario(scenario, "gather", nodes=3, groups=5)
 
 
 @pytest.mark.release
@@ -388,7 +388,7 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
             "expected only a watch per 2 s, a heartbeat per second and a controller lookup per 10 s"
         )
 
-    play(scenario, "quiet")
+    run_scenario(scenario, "quiet")
 
 
 @pytest.mark.release
@@ -444,7 +444,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
         await clients.stop_and_check()
         assert clients.acknowledged > 200
 
-    play(scenario, f"random/{seed}")
+    run_scenario(scenario, f"random/{seed}")
 
 
 # Disks
@@ -469,7 +469,7 @@ def test_node_with_full_disk_transfers_leadership() -> None:
         full.space = None
         await clients.stop_and_check()
 
-    play(scenario, "full", nodes=3, groups=2)
+    run_scenario(scenario, "full", nodes=3, groups=2)
 
 
 @pytest.mark.slow
@@ -498,7 +498,7 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
         await asyncio.sleep(2.0)
         await clerk.put("key", "lifted by itself")
 
-    play(scenario, "all full", nodes=3, groups=1)
+    run_scenario(scenario, "all full", nodes=3, groups=1)
 
 
 @pytest.mark.slow
@@ -529,7 +529,7 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
         await until(lambda: is_replicated_without(cluster), 20.0, "it catches up")
         await clients.stop_and_check()
 
-    play(scenario, "slow", nodes=3, groups=2)
+    run_scenario(scenario, "slow", nodes=3, groups=2)
 
 
 @pytest.mark.slow
@@ -551,4 +551,4 @@ def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
         raise AssertionError(f"{dead} still counts")
 
     placement = {CONTROLLER: ["n1", "n2", "n3"], GroupId(1): ["n4", "n5", "n6"]}
-    play(scenario, "heirs", nodes=7, groups=1, placement=placement)
+    run_scenario(scenario, "heirs", nodes=7, groups=1, placement=placement)

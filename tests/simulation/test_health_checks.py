@@ -60,7 +60,7 @@ class World:
                 node.transport.serve(method, unknown)
 
 
-def play(scenario: Callable[[World], Awaitable[None]], replicas: int = 3) -> None:
+def run_scenario(scenario: Callable[[World], Awaitable[None]], replicas: int = 3) -> None:
     async def main() -> None:
         world = World()
         await world.start(replicas)
@@ -86,7 +86,7 @@ def test_wait_notices_a_one_way_cut_at_once(source: int, target: int, is_old: bo
         world.cluster.network.heal()
         assert await world.wait(RECOVERY_SECONDS) == ()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_wait_notices_a_hung_disk_in_an_idle_cluster() -> None:
@@ -98,7 +98,7 @@ def test_wait_notices_a_hung_disk_in_an_idle_cluster() -> None:
         world.followers[0].drive.heal()
         assert await world.wait(RECOVERY_SECONDS) == ()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_log_that_does_not_commit_is_reported_until_it_does() -> None:
@@ -114,7 +114,7 @@ def test_a_log_that_does_not_commit_is_reported_until_it_does() -> None:
         await write
         assert await world.kinds() == set()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_wait_succeeds_promptly_under_constant_writes_on_slow_links() -> None:
@@ -133,14 +133,14 @@ def test_wait_succeeds_promptly_under_constant_writes_on_slow_links() -> None:
         assert not writers.done()
         await writers
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_wait_lists_the_groups_that_cannot_lose_a_node() -> None:
     async def scenario(world: World) -> None:
         assert await world.wait(0) == (0, 1)
 
-    play(scenario, replicas=2)
+    run_scenario(scenario, replicas=2)
 
 
 @pytest.mark.parametrize("voters", [2, 3])
@@ -156,4 +156,4 @@ def test_wait_needs_the_full_replication_factor_only_below_three_voters(voters: 
             with pytest.raises(Unfinished, match="ctl add-replica"):
                 await world.wait(1)
 
-    play(scenario, voters)
+    run_scenario(scenario, voters)

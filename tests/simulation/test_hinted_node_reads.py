@@ -50,7 +50,7 @@ class Node:
         return {key: reply.value for key, reply in zip(keys, replies, strict=True)}
 
 
-def play(scenario: Callable[[Node, Clerk], Awaitable[None]], *, has_replica: bool) -> None:
+def run_scenario(scenario: Callable[[Node, Clerk], Awaitable[None]], *, has_replica: bool) -> None:
     async def main() -> None:
         placement = {GroupId(0): ["n2"], GroupId(1): ["n2", "n3", "n1"] if has_replica else ["n2"]}
         cluster = SimCluster(
@@ -92,7 +92,7 @@ def test_reads_after_every_sequence_of_puts_and_deletes(has_replica: bool) -> No
         await asyncio.sleep(1)
         assert await node.read(*keys) == dict.fromkeys(keys) | dict.fromkeys(keys[::2], b"4")
 
-    play(scenario, has_replica=has_replica)
+    run_scenario(scenario, has_replica=has_replica)
 
 
 def test_a_full_cache_evicts_the_least_recently_written_keys(
@@ -112,4 +112,4 @@ def test_a_full_cache_evicts_the_least_recently_written_keys(
             with pytest.raises(Unavailable):
                 await node.read(key)
 
-    play(scenario, has_replica=False)
+    run_scenario(scenario, has_replica=False)

@@ -42,7 +42,7 @@ async def write(clerk: Clerk, count: int) -> None:
     await asyncio.gather(*(clerk.put(f"k{at}", b"v") for at in range(count)))
 
 
-def play(seed: int, scenario: Callable[[SimCluster, Clerk], Any], **more: Any) -> None:
+def run_scenario(seed: int, scenario: Callable[[SimCluster, Clerk], Any], **more: Any) -> None:
     async def main() -> None:
         cluster = SimCluster(
             RngStreams(f"homes/{seed}"), nodes=3, groups=GROUPS, placement=SAME, nshards=24, **more
@@ -80,7 +80,7 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
         )
         await write(clerk, 50)
 
-    play(seed, scenario)
+    run_scenario(seed, scenario)
 
 
 @pytest.mark.parametrize("seed", some(range(4)))
@@ -99,7 +99,7 @@ def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
         assert len(leader_counts(cluster)) == 1
         await writing
 
-    play(seed, scenario)
+    run_scenario(seed, scenario)
 
 
 @pytest.mark.slow
@@ -127,4 +127,4 @@ def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
         assert (most, gone) == (GROUPS, 1)
         await write(clerk, 50)
 
-    play(0, scenario, heal=POLICY)
+    run_scenario(0, scenario, heal=POLICY)

@@ -26,8 +26,8 @@ from tests.support.paced_moves import (
     THREE,
     TWO,
     World,
-    play,
     pretend_busy,
+    run_scenario,
     set_low_space,
 )
 
@@ -114,7 +114,7 @@ def test_the_estimate_is_close_to_the_real_remaining_time(
         assert estimates[0][0] is None, "the first chunks are no evidence of a rate"
         check_estimates(estimates)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def compress(monkeypatch: pytest.MonkeyPatch, ratio: int) -> None:
@@ -135,7 +135,7 @@ def test_the_shards_that_have_arrived_correct_the_estimate_for_compression(
         await asyncio.sleep(12.0)
         check_estimates(await operator.follow())
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_shard_that_exceeds_its_estimated_size_has_no_estimate(
@@ -150,7 +150,7 @@ def test_a_shard_that_exceeds_its_estimated_size_has_no_estimate(
         await asyncio.sleep(0.5)
         assert {estimate for estimate, _ in await operator.follow()} == {None}
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_stalled_move_has_no_estimate_and_a_resumed_one_ignores_the_stall(
@@ -170,7 +170,7 @@ def test_a_stalled_move_has_no_estimate_and_a_resumed_one_ignores_the_stall(
         set_low_space(world, NEW, False)
         check_estimates(await operator.follow())
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_source_without_a_quorum_has_no_estimate_although_rows_still_arrive(
@@ -197,7 +197,7 @@ def test_a_source_without_a_quorum_has_no_estimate_although_rows_still_arrive(
                 await world.cluster.nodes[node].start()
         await world.settled()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_new_budget_changes_the_pace_and_the_estimate_of_a_running_move(
@@ -220,7 +220,7 @@ def test_a_new_budget_changes_the_pace_and_the_estimate_of_a_running_move(
         assert faster == pytest.approx(2 * BUSY_BYTES_PER_SECOND, rel=0.2)
         check_estimates(await operator.follow())
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_an_earlier_configuration_that_is_still_migrating_prevents_an_estimate(
@@ -235,7 +235,7 @@ def test_an_earlier_configuration_that_is_still_migrating_prevents_an_estimate(
         assert (await operator.migration())["seconds_left"] is None
         await world.settled()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("percent", [0, 101])
@@ -249,4 +249,4 @@ def test_a_node_rejects_a_budget_out_of_range(
             await operator.set_budget(percent)
         assert world.throttle("n1").budget.percent == MOVE_BUDGET_PERCENT
 
-    play(scenario)
+    run_scenario(scenario)

@@ -36,7 +36,7 @@ BY_HAND = HealPolicy(heal=False)
 Scenario = Callable[[SimCluster, Operators], Coroutine[Any, Any, None]]
 
 
-def play(seed: object, scenario: Scenario, *, clients: int = 4) -> None:
+def run_scenario(seed: object, scenario: Scenario, *, clients: int = 4) -> None:
     """Run a scenario on six nodes, under client load whose history is checked.
 
     n1, n2 and n3 host the controller and group 2, and the other nodes host group 1.
@@ -123,7 +123,7 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
         await until(lambda: holds(cluster, "n2") == [], 20, "n2 drops what it was removed from")
         await until(lambda: holds(cluster, "n5") == [0, 1, 2], 5, "n5 holds it")
 
-    play(seed, scenario)
+    run_scenario(seed, scenario)
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
             assert lost not in [member.id for member in cluster.voters(gid)]
         await operators.replace("n2", "n2")  # there is nothing left to do
 
-    play("its own place", scenario)
+    run_scenario("its own place", scenario)
 
 
 @pytest.mark.slow
@@ -177,7 +177,7 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
         assert (await admin.newest()).config.number == 1
         await admin.close()
 
-    play("every replica", scenario)
+    run_scenario("every replica", scenario)
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
         await until(lambda: voters(cluster, 2) == sorted(["n1", "n3", new]), 10, "one of them")
         assert voters(cluster, 0) == ["n1", "n3"]
 
-    play(f"wishes/{seed}", scenario)
+    run_scenario(f"wishes/{seed}", scenario)
 
 
 @pytest.mark.slow
@@ -247,7 +247,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
         await cluster.nodes["n3"].start()
         await until(lambda: holds(cluster, "n3") == [], 20, "n3 is told")
 
-    play("quorum", scenario)
+    run_scenario("quorum", scenario)
 
 
 @pytest.mark.release
@@ -286,7 +286,7 @@ def test_directory_tracks_membership_monotonically() -> None:
             )
         await admin.close()
 
-    play("directory", scenario)
+    run_scenario("directory", scenario)
 
 
 def test_replacing_a_dead_node_with_itself_is_refused() -> None:
@@ -296,7 +296,7 @@ def test_replacing_a_dead_node_with_itself_is_refused() -> None:
         with pytest.raises(MembersRefused, match="on n2 is not responding"):
             await operators.replace("n2", "n2")
 
-    play(0, scenario, clients=1)
+    run_scenario(0, scenario, clients=1)
 
 
 def test_a_waiting_command_learns_the_new_address_of_a_node() -> None:
@@ -308,4 +308,4 @@ def test_a_waiting_command_learns_the_new_address_of_a_node() -> None:
         await operators.do(replace)
         assert voters(cluster, 2) == ["n1", "n2", "n4"]
 
-    play(0, scenario, clients=1)
+    run_scenario(0, scenario, clients=1)

@@ -30,9 +30,9 @@ from tests.support.paced_moves import (
     TWO,
     VALUE,
     World,
-    play,
     pretend_busy,
     report_free_bytes,
+    run_scenario,
     set_low_space,
     until,
 )
@@ -61,7 +61,7 @@ def test_an_idle_cluster_never_pauses() -> None:
         await world.settled()
         assert world.paused_seconds() == 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -77,7 +77,7 @@ def test_a_source_has_one_budget_for_all_destinations() -> None:
         await world.settled()
         assert 0.7 < max(sent) / (4 * BUSY_BYTES_PER_SECOND) < 1.4, sent
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -95,7 +95,7 @@ def test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows(
         assert 0.7 < received / (4 * BUSY_BYTES_PER_SECOND) < 1.2
         assert all(world.throttle(node).paused_seconds == 0 for node in OLD)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
@@ -105,7 +105,7 @@ def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
             busy = [world.throttle(node).is_busy for node in OLD + NEW]
         assert busy == [True] * 3 + [False] * 3
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +121,7 @@ def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.Mo
             await world.settled()
         assert world.paused_seconds() > 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke("2")
@@ -145,7 +145,7 @@ def test_a_dead_source_holds_up_no_other_group(
         ((gid, shard),) = [(g, s) for g in moved for s in moved[g] if before[s] == alive]
         await until(lambda: world.phase(gid, shard) is Phase.SERVING, seconds=0.9)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -167,7 +167,7 @@ def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.M
         assert unserved_ms < 50
         assert world.paused_seconds() > 4 * PAUSE_SECONDS_MAX
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -191,7 +191,7 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
         await world.settled(seconds=3.0)
         assert world.paused_seconds() == paused
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -211,7 +211,7 @@ def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch
         await world.settled()
         assert restarts == 0 and world.paused_seconds() > 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(("writes", "rows"), [((0, 1), BUSY_GARBAGE_ROWS), ((), GARBAGE_ROWS_MAX)])
@@ -236,7 +236,7 @@ def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
             await asyncio.sleep(2.0)
         assert set(batches) == {rows} and len(batches) >= len(OLD)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 # Replica moves
@@ -271,7 +271,7 @@ def test_the_snapshot_for_a_moved_replica_is_paced() -> None:
             await until(lambda: has_joined(world))
         assert world.paused_seconds() == pytest.approx(200_000 / BUSY_BYTES_PER_SECOND, rel=0.25)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
@@ -282,7 +282,7 @@ def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
         assert world.throttle("n1").budget.spent_seconds > 0
         assert world.paused_seconds() == 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -294,7 +294,7 @@ def test_a_replica_move_becomes_a_repair_when_a_voter_dies() -> None:
             await until(lambda: has_joined(world))
         assert 0 < world.paused_seconds() < 0.6 * 200_000 / BUSY_BYTES_PER_SECOND
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -308,7 +308,7 @@ def test_pacing_does_not_make_a_snapshot_start_over() -> None:
             await until(lambda: has_joined(world) or transfers.abort_count)
         assert has_joined(world) and world.paused_seconds() > 0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 # Low disk space
@@ -350,7 +350,7 @@ def test_a_group_stops_pulling_while_any_member_is_low_on_space(
             await world.settled()
         assert await world.clerk.get(world.key(shard, 399)) == VALUE
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
@@ -364,7 +364,7 @@ def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
         world.cluster.nodes["n6"].kill()
         await world.settled()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke("enough", "too little")
@@ -396,4 +396,4 @@ def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_rese
             assert world.phase(ONE, shard) is Phase.MOVING
         assert await world.clerk.get(world.key(shard)) == VALUE
 
-    play(scenario)
+    run_scenario(scenario)

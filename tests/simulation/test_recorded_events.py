@@ -37,7 +37,7 @@ class World(NamedTuple):
     admin: ControllerClient
 
 
-def play(
+def run_scenario(
     scenario: Callable[[World], Awaitable[None]],
     placement: dict[GroupId, list[str]],
     policy: HealPolicy,
@@ -108,7 +108,7 @@ def test_join_decision_and_migration_are_recorded_once_despite_restarts() -> Non
         )
         assert 0.6 < summary["bytes"] / (KEYS * len(VALUE)) < 1.0, "three quarters of the data"
 
-    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
+    run_scenario(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
 def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> None:
@@ -133,7 +133,7 @@ def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> 
         }
         assert len(times) == 1
 
-    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
+    run_scenario(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
 def test_node_that_is_removed_and_registers_again_joins_twice() -> None:
@@ -150,7 +150,7 @@ def test_node_that_is_removed_and_registers_again_joins_twice() -> None:
             "n4 has joined the cluster",
         ]
 
-    play(scenario, {CONTROLLER: OLD, FIRST: OLD}, NO_HEALING, nodes=4)
+    run_scenario(scenario, {CONTROLLER: OLD, FIRST: OLD}, NO_HEALING, nodes=4)
 
 
 def test_node_records_elections_in_groups_of_which_it_has_no_replica() -> None:
@@ -165,7 +165,7 @@ def test_node_records_elections_in_groups_of_which_it_has_no_replica() -> None:
         elections = [text for text in world.logs.texts("leader")["n4"] if "group 1" in text]
         assert elections[-1].startswith(f"{new.name} leads group 1 in term")
 
-    play(scenario, APART, NO_HEALING, nodes=4)
+    run_scenario(scenario, APART, NO_HEALING, nodes=4)
 
 
 def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover() -> None:
@@ -192,7 +192,7 @@ def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover
         )
         assert count(logs, "shard", "migrated") == {1}
 
-    play(scenario, APART, NO_HEALING, nodes=4)
+    run_scenario(scenario, APART, NO_HEALING, nodes=4)
 
 
 def test_configurations_in_quick_succession_get_one_summary_each() -> None:
@@ -209,4 +209,4 @@ def test_configurations_in_quick_succession_get_one_summary_each() -> None:
             "configuration 3 migrated 1 shard from group 2 to group 1",
         ]
 
-    play(scenario, APART, NO_HEALING, nodes=4)
+    run_scenario(scenario, APART, NO_HEALING, nodes=4)

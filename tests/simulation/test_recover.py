@@ -34,7 +34,7 @@ from tests.support.recovery_cluster import (
     SEEDS,
     World,
     nobody_watches,
-    play,
+    run_scenario,
 )
 from tests.support.seeds import some
 
@@ -91,7 +91,7 @@ def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
         done = [op for op in world.history.operations if op.happened]
         assert len(done) > 200
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -149,7 +149,7 @@ def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
             check_list(kept, last[key].value)
         assert gone > 0, "the run must lose writes to test anything"
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -202,7 +202,7 @@ def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: flo
         whole = (*away[:2], *coming[2:])
         world.check_history(last, [key for key in world.workload.keys if routing(key) in whole])
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -251,7 +251,7 @@ def test_plan_lists_exactly_the_shards_that_are_emptied() -> None:
         emptied.extend(fates.emptied)
 
     for seed in range(1, 9):
-        play(main(f"fates/{seed}"), f"fates/{seed}")
+        run_scenario(main(f"fates/{seed}"), f"fates/{seed}")
 
     assert emptied, "at least one run must empty a shard to test anything"
 
@@ -295,7 +295,7 @@ def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
         await world.settled(view.config.number, (G1, G2))
         world.check_history(await world.finish())
 
-    play(main(), f"two operators/{seed}")
+    run_scenario(main(), f"two operators/{seed}")
 
 
 @pytest.mark.smoke("the controller's word")
@@ -334,7 +334,7 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
         await world.settled(number, (G1, G2))
         world.check_history(await world.finish())
 
-    play(main(), f"half way/{at}")
+    run_scenario(main(), f"half way/{at}")
 
 
 @pytest.mark.parametrize("seed", some(range(1, 7)))
@@ -387,7 +387,7 @@ def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
             assert node.host is not None
             assert node.host.replicas[G1].stop_reason == SUPERSEDED
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -442,7 +442,7 @@ def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
         assert untouched
         world.check_history(last, untouched)
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -493,7 +493,7 @@ def test_recovered_controller_learns_missed_configurations(
         last = await world.finish()
         world.check_history(last)
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.smoke
@@ -540,7 +540,7 @@ def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> 
         )
         await world.finish()
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -592,7 +592,7 @@ def test_rerun_finishes_catch_up_of_recreated_controller(
             await world.recoverer.apply(world.admin, 0, deadline=now + 60)
         world.check_history(await world.finish())
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -637,7 +637,7 @@ def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
         assert (await world.admin.newest()).config.number == number
         world.check_history(await world.finish())
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 @pytest.mark.release
@@ -686,4 +686,4 @@ def test_recovery_from_superseded_replicas_needs_explicit_flag(gid: GroupId) -> 
         await world.settled((await world.admin.newest()).config.number, (G1, G2))
         await world.finish()
 
-    play(main(), name)
+    run_scenario(main(), name)

@@ -7,7 +7,7 @@ import pytest
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
 from shardkv.recovery.survivors import Survivors
-from tests.support.recovery_cluster import G1, G2, World, nobody_watches, play
+from tests.support.recovery_cluster import G1, G2, World, nobody_watches, run_scenario
 
 __all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
 
@@ -38,7 +38,7 @@ def test_recovered_controller_learns_missed_node_states() -> None:
         assert {node: state_of(directory, node) for node in missed} == missed
         world.check_history(await world.finish())
 
-    play(main(), name)
+    run_scenario(main(), name)
 
 
 def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
@@ -57,4 +57,4 @@ def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
             await world.cluster.nodes[node].start()
         world.check_history(await world.finish())
 
-    play(main(), name)
+    run_scenario(main(), name)

@@ -8,7 +8,7 @@ from raft.types import GroupId
 from shardctrler.recovery_marker import VERSIONS_SKIPPED
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardkv.recovery.recover_group import RecoveryRefused
-from tests.support.recovery_cluster import G1, G2, World, play
+from tests.support.recovery_cluster import G1, G2, World, run_scenario
 
 
 @pytest.mark.release
@@ -48,4 +48,4 @@ def test_replication_factor_record_does_not_skip_controller_catch_up() -> None:
             await world.recoverer.apply(world.admin, 0, deadline=now + 60)
         world.check_history(await world.finish())
 
-    play(main(), name)
+    run_scenario(main(), name)

@@ -12,7 +12,7 @@ import pytest
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from simulator.transfers import BankWorkload, list_of
-from tests.support.recovery_cluster import G1, G2, SEEDS, World, nobody_watches, play
+from tests.support.recovery_cluster import G1, G2, SEEDS, World, nobody_watches, run_scenario
 
 __all__ = ["nobody_watches"]  # a fixture
 SETTLED_SECONDS = 15.0
@@ -81,4 +81,4 @@ def test_transactions_are_resolved_after_quorum_loss_recovery(seed: int, lost: G
         assert sum(after) == sum(before) and after != before
         await world.finish()
 
-    play(main(), name)
+    run_scenario(main(), name)

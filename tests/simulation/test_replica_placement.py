@@ -18,7 +18,7 @@ from tests.support.healing_cluster import all_known, until, voters
 Scenario = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]
 
 
-def play(
+def run_scenario(
     scenario: Scenario,
     zones: str,
     policy: HealPolicy = POLICY,
@@ -78,7 +78,9 @@ def test_returning_zone_gets_its_replicas_back() -> None:
 
         await until(lambda: zones_of(cluster) == {"abc"}, 30, "each group is in all zones")
 
-    play(scenario, "abcab", replace(POLICY, grace_seconds=5.0, stable_seconds=inf))  # no new groups
+    run_scenario(
+        scenario, "abcab", replace(POLICY, grace_seconds=5.0, stable_seconds=inf)
+    )  # no new groups
 
 
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
@@ -92,7 +94,7 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
         assert zones_of(cluster) == {"abc", "aab"}
         await until(lambda: zones_of(cluster) == {"abc"}, 20, "its time is over")
 
-    play(scenario, "abca", replace(POLICY, manual_transfer_seconds=20.0))
+    run_scenario(scenario, "abca", replace(POLICY, manual_transfer_seconds=20.0))
 
 
 def test_operator_leader_placement_overrides_colocation() -> None:
@@ -110,4 +112,6 @@ def test_operator_leader_placement_overrides_colocation() -> None:
         await asyncio.sleep(17)
         assert [cluster.leader(FIRST), cluster.leader(SECOND)] == others
 
-    play(scenario, "aaa", replace(POLICY, manual_transfer_seconds=20.0), groups=2, grows=False)
+    run_scenario(
+        scenario, "aaa", replace(POLICY, manual_transfer_seconds=20.0), groups=2, grows=False
+    )

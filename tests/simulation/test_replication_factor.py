@@ -10,7 +10,14 @@ from shardctrler.replication_factor import ReplicationFactors, replication_facto
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
-from tests.support.healing_cluster import Clients, assert_holds_for, healer, play, until, voters
+from tests.support.healing_cluster import (
+    Clients,
+    assert_holds_for,
+    healer,
+    run_scenario,
+    until,
+    voters,
+)
 from tests.support.replica_moves import Operators
 from tests.support.seeds import some
 
@@ -53,7 +60,7 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
         cluster.nodes["n1"].crash()  # the bootstrap node of every group
         await clients.stop_and_check()
 
-    play(scenario, f"grows/{seed}", nodes=1, replicas=1, groups=2)
+    run_scenario(scenario, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
 
 def test_no_replicas_are_added_without_a_replication_factor() -> None:
@@ -62,7 +69,7 @@ def test_no_replicas_are_added_without_a_replication_factor() -> None:
             await cluster.add_node()
         await assert_holds_for(15.0, lambda: counts(cluster) == [1, 1], "nobody wished for more")
 
-    play(scenario, "untold", nodes=1, replicas=1, groups=1)
+    run_scenario(scenario, "untold", nodes=1, replicas=1, groups=1)
 
 
 def test_per_group_replication_factor_overrides_default() -> None:
@@ -74,7 +81,7 @@ def test_per_group_replication_factor_overrides_default() -> None:
         await assert_holds_for(10.0, lambda: counts(cluster)[2] <= 1, "and no others")
         assert healer(cluster).health_report().why == ()
 
-    play(scenario, "own", nodes=1, replicas=1, groups=2)
+    run_scenario(scenario, "own", nodes=1, replicas=1, groups=2)
 
 
 @pytest.mark.slow
@@ -94,7 +101,7 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
         await until(lambda: counts(cluster) == [3, 3], 60, "three copies")
         assert all("n3" not in voters(cluster, gid) for gid in cluster.placement)
 
-    play(scenario, "dies", nodes=1, replicas=1, groups=1)
+    run_scenario(scenario, "dies", nodes=1, replicas=1, groups=1)
 
 
 @pytest.mark.slow
@@ -115,7 +122,7 @@ def test_manual_member_change_updates_replication_factor() -> None:
         assert counts(cluster)[1] == 3
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(3)
 
-    play(scenario, "operator", nodes=4, groups=1, placement={
+    run_scenario(scenario, "operator", nodes=4, groups=1, placement={
         GroupId(0): ["n1", "n2", "n3"], GroupId(1): ["n1", "n2", "n3"],
     })  # fmt: skip
 
@@ -136,6 +143,6 @@ def test_healer_respects_removal_requested_during_election() -> None:
         )
         await assert_holds_for(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
 
-    play(scenario, "leaderless", nodes=4, groups=1, placement={
+    run_scenario(scenario, "leaderless", nodes=4, groups=1, placement={
         GroupId(0): ["n2", "n3", "n4"], G1: ["n1", "n2", "n3"],
     })  # fmt: skip

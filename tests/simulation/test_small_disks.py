@@ -57,7 +57,9 @@ def set_disk(node: SimNode, free_mib: int, total_mib: int = 0) -> None:
     node.disk_space._read_usage = lambda: DiskUsage(int(node.drive.free_bytes), total)
 
 
-def play(scenario: Callable[[Scene], Awaitable[None]], compaction: CompactionConfig) -> None:
+def run_scenario(
+    scenario: Callable[[Scene], Awaitable[None]], compaction: CompactionConfig
+) -> None:
     async def main() -> None:
         cluster = SimCluster(
             RngStreams("small disks"),
@@ -102,7 +104,7 @@ def test_a_voter_catches_up_only_once_the_data_fits(compaction: CompactionConfig
         assert not node.host.catch_up.warnings
         assert node.host.replicas[ONE].applied > 120
 
-    play(scenario, compaction)
+    run_scenario(scenario, compaction)
 
 
 @either_way
@@ -119,7 +121,7 @@ def test_a_command_ends_if_its_new_replica_does_not_fit(compaction: CompactionCo
         with pytest.raises(ChangeAborted, match="did not fit"):
             await moves.apply_changes([MemberChange(ONE, ("n4",), ("n3",))])
 
-    play(scenario, compaction)
+    run_scenario(scenario, compaction)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -142,7 +144,7 @@ def test_a_migration_pauses_above_the_watermark(role: str) -> None:
         assert not any(machine.migrating for machine in cluster.machines(TWO))
         assert "disk space" not in scene.plan()
 
-    play(scenario, CompactionConfig())
+    run_scenario(scenario, CompactionConfig())
 
 
 def test_a_full_voter_that_dies_pauses_a_migration_only_for_a_while() -> None:
@@ -162,7 +164,7 @@ def test_a_full_voter_that_dies_pauses_a_migration_only_for_a_while() -> None:
         set_disk(node, 100)
         await node.start()
 
-    play(scenario, CompactionConfig())
+    run_scenario(scenario, CompactionConfig())
 
 
 def test_a_discarded_snapshot_does_not_count_against_a_smaller_one(monkeypatch) -> None:
@@ -182,4 +184,4 @@ def test_a_discarded_snapshot_does_not_count_against_a_smaller_one(monkeypatch) 
         await asyncio.sleep(45)
         assert node.host.replicas[ONE].applied > 235
 
-    play(scenario, SHORT_LOG)
+    run_scenario(scenario, SHORT_LOG)

@@ -33,7 +33,9 @@ G1, G2 = GroupId(1), GroupId(2)
 Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
 
 
-def play(scenario: Scenario, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any) -> None:
+def run_scenario(
+    scenario: Scenario, seed: object, *, heal: HealPolicy = BY_HAND, **shape: Any
+) -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams(f"verify/{seed}"), heal=heal, nshards=8, **shape)
         cluster.controllers = [node.address for node in cluster.nodes.values()]
@@ -150,7 +152,7 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
         assert sum(one.found for one in inspectors) == 1
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(scenario, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
+    run_scenario(scenario, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
 
 
 @pytest.mark.slow
@@ -185,7 +187,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
         await lost.start()
         await until(lambda: cluster.is_converged(G1), 60, "the group is whole")
 
-    play(scenario, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
+    run_scenario(scenario, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
 
 
 @pytest.mark.slow
@@ -206,7 +208,7 @@ def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, h
         assert warning.startswith("group 1, shard 3: the replica"), warning
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(scenario, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
+    run_scenario(scenario, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
 
 
 @pytest.mark.slow
@@ -229,7 +231,7 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
                     assert gid == 0 or done[0] > before, "verification must not block writes"
             assert moving, "some shards must be compared during migration"
 
-    play(scenario, seed, groups=2)
+    run_scenario(scenario, seed, groups=2)
 
 
 @pytest.mark.slow
@@ -245,7 +247,7 @@ def test_divergent_replica_and_shard_are_reported() -> None:
         assert not found.verdict.undecided
         assert (await run_verifier(cluster, GroupId(0))).verdict.divergent == ()
 
-    play(scenario, 1, groups=1)
+    run_scenario(scenario, 1, groups=1)
 
 
 def test_simulator_detects_divergent_replica() -> None:
@@ -257,7 +259,7 @@ def test_simulator_detects_divergent_replica() -> None:
         await compare_replicas(cluster, G1)
 
     with pytest.raises((InvariantBroken, Unhandled), match="R6: group 1"):
-        play(scenario, 6, groups=1)
+        run_scenario(scenario, 6, groups=1)
 
 
 @pytest.mark.slow
@@ -277,7 +279,7 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
         await until(lambda: not inspector.warnings, 2 * RECHECK_SECONDS, "no warning")
         await asyncio.gather(*(one.close() for one in inspectors))
 
-    play(scenario, 7, groups=1)
+    run_scenario(scenario, 7, groups=1)
 
 
 def test_divergence_between_two_replicas_is_undecided() -> None:
@@ -289,7 +291,7 @@ def test_divergence_between_two_replicas_is_undecided() -> None:
 
         assert found.verdict == ((), (3,), {})
 
-    play(scenario, 2, groups=1, replicas=2)
+    run_scenario(scenario, 2, groups=1, replicas=2)
 
 
 def test_unresponsive_replica_is_skipped() -> None:
@@ -302,7 +304,7 @@ def test_unresponsive_replica_is_skipped() -> None:
         assert dict(found.skipped) == {node: "the node is not responding"}
         assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
-    play(scenario, 3, groups=1)
+    run_scenario(scenario, 3, groups=1)
 
 
 def test_node_without_verify_support_is_skipped_and_reported() -> None:
@@ -318,7 +320,7 @@ def test_node_without_verify_support_is_skipped_and_reported() -> None:
         assert dict(found.skipped) == {node: UNSUPPORTED}
         assert len(found.digests) == 2 and found.verdict == ((), (), {})
 
-    play(scenario, 5, groups=1)
+    run_scenario(scenario, 5, groups=1)
 
 
 @pytest.mark.slow
@@ -333,4 +335,4 @@ def test_concurrent_verifications_report_no_false_divergence() -> None:
                     assert found.failure or found.verdict == ((), (), {}), found
                 assert any(not found.failure for found in both)
 
-    play(scenario, 4, groups=1)
+    run_scenario(scenario, 4, groups=1)

@@ -126,7 +126,7 @@ class Reader:
                 self.run(self.exchanged(line), tuple(map(self.exchanged, prints)))
                 self.patient = False
             case Program(text):
-                self.play(self.exchanged(text))
+                self.run_program(self.exchanged(text))
 
     def need(self, program: str) -> None:
         """Skip the section unless this program is available."""
@@ -138,7 +138,7 @@ class Reader:
         base = self.cluster.base_port
         return PORT.sub(lambda port: f"{port[1]}{base + int(port[2])}", text)
 
-    def play(self, text: str) -> None:
+    def run_program(self, text: str) -> None:
         """Run a program from a file, because the processes that it spawns must read it too."""
         program = self.directory / "program.py"
         program.write_text(text)

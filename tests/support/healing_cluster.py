@@ -27,7 +27,7 @@ POLICY = HealPolicy(
 Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
 
 
-def play(scenario: Scenario, seed: object, **shape: Any) -> None:
+def run_scenario(scenario: Scenario, seed: object, **shape: Any) -> None:
     """Run a scenario on a cluster in which all groups have joined."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""The interface of the key/value labs' `play` fixture (`tests/labs/kvraft/conftest.py`)."""
+"""The interface of the key/value labs' `run_scenario` fixture (`tests/labs/kvraft/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -9,7 +9,7 @@ from labs.server.compaction import NEVER
 Scenario = Callable[[KvCluster], Awaitable[None]]
 
 
-class Play(Protocol):
+class RunScenario(Protocol):
     """Runs a scenario on a new cluster."""
 
     def __call__(

@@ -1,4 +1,4 @@
-"""The interface of the single-server labs' `play` fixture."""
+"""The interface of the single-server labs' `run_scenario` fixture."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -6,7 +6,7 @@ from typing import Protocol
 from labs.harness.kvsrv_cluster import KvsrvCluster
 
 
-class Play(Protocol):
+class RunScenario(Protocol):
     """Runs a scenario on a new server."""
 
     def __call__(

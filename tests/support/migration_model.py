@@ -488,7 +488,7 @@ class World:
 W = TypeVar("W", bound=World)
 
 
-def play(world: W, happenings: Mapping[Callable[[], None], int], events: int) -> W:
+def run_random_events(world: W, happenings: Mapping[Callable[[], None], int], events: int) -> W:
     """Run the given number of random events, chosen by weight, and then let the groups settle."""
     bag = [happening for happening, times in happenings.items() for _ in range(times)]
     for _ in range(events):
@@ -515,7 +515,7 @@ def moves(world: World) -> dict[Callable[[], None], int]:
 
 def run(seed: str, events: int = 2000) -> World:
     world = World(seed)
-    return play(world, moves(world), events)
+    return run_random_events(world, moves(world), events)
 
 
 def seen_in(worlds: Iterable[World]) -> dict[str, int]:

@@ -113,7 +113,7 @@ async def until(condition: Callable[[], object], seconds: float = 120.0) -> None
             await asyncio.sleep(0.01)
 
 
-def play(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
         await scenario(world)

@@ -1,4 +1,4 @@
-"""The interface of the Raft lab's `play` fixture (`tests/labs/raft/conftest.py`)."""
+"""The interface of the Raft lab's `run_scenario` fixture (`tests/labs/raft/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -8,7 +8,7 @@ from labs.harness.raft_cluster import RaftCluster
 Scenario = Callable[[RaftCluster], Awaitable[None]]
 
 
-class Play(Protocol):
+class RunScenario(Protocol):
     """Runs a scenario on a new cluster."""
 
     def __call__(
@@ -21,7 +21,7 @@ class Play(Protocol):
     ) -> None: ...
 
 
-class PlayMany(Protocol):
+class RunWithSeeds(Protocol):
     """Runs a scenario on several new clusters."""
 
     def __call__(

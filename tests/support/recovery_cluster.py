@@ -211,5 +211,5 @@ class World:
                 check_register(operations)
 
 
-def play(scenario: Coroutine[Any, Any, None], seed: str) -> None:
+def run_scenario(scenario: Coroutine[Any, Any, None], seed: str) -> None:
     run(scenario, seed=seed)

@@ -1,4 +1,4 @@
-"""The interface of the shard group lab's `play` fixture (`tests/labs/shardgrp/conftest.py`)."""
+"""The type of the shard group lab's `run_scenario` fixture (`tests/labs/shardgrp/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -9,7 +9,7 @@ from labs.server.compaction import NEVER
 Scenario = Callable[[ShardGroupsCluster], Awaitable[None]]
 
 
-class Play(Protocol):
+class RunScenario(Protocol):
     """Runs a scenario on a new cluster."""
 
     def __call__(

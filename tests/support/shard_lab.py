@@ -1,4 +1,4 @@
-"""The interface of the 2024 shardkv lab's `play` fixture (`tests/labs/shardkv/conftest.py`)."""
+"""The type of the 2024 shardkv lab's `run_scenario` fixture (`tests/labs/shardkv/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -9,7 +9,7 @@ from labs.server.compaction import NEVER
 Scenario = Callable[[ShardKVCluster], Awaitable[None]]
 
 
-class Play(Protocol):
+class RunScenario(Protocol):
     """Runs a scenario on a new cluster."""
 
     def __call__(

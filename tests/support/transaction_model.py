@@ -29,7 +29,7 @@ from tests.support.migration_model import (
     Proposal,
     World,
     moves,
-    play,
+    run_random_events,
 )
 from tests.support.stores import Group
 
@@ -192,4 +192,4 @@ def added(model: Model, write: Addition) -> Answer:
 
 def run(seed: int, events: int = 2000) -> Shop:
     world = Shop(f"transactions {seed}")
-    return play(world, moves(world), events)
+    return run_random_events(world, moves(world), events)

@@ -18,15 +18,15 @@ from labs.harness.edition import (
 from labs.harness.foreign_kv import maker_of
 from labs.harness.kv_cluster import KvCluster
 from labs.server.compaction import NEVER
-from tests.support.kv_lab import Play, Scenario
+from tests.support.kv_lab import RunScenario, Scenario
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> Play:
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     edition: Edition = request.module.EDITION
     seed = seed_of(request.node.name.partition("[")[0], edition)
 
-    def play(
+    def run_scenario(
         scenario: Scenario,
         *,
         servers: int = 5,
@@ -50,7 +50,7 @@ def play(request: pytest.FixtureRequest) -> Play:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario
 
 
 def _foreign(edition: Edition) -> dict[str, Any]:

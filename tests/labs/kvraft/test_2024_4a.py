@@ -15,29 +15,29 @@ from labs.harness.kv_tests import (
     strings_one_partition,
     strings_speed,
 )
-from tests.support.kv_lab import Play
+from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2024
 pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 
 
-def test_basic_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=1)))
+def test_basic_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=1)))
 
 
-def test_speed_4a(play: Play) -> None:
-    play(strings_speed, servers=3)
+def test_speed_4a(run_scenario: RunScenario) -> None:
+    run_scenario(strings_speed, servers=3)
 
 
-def test_concurrent_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5)))
+def test_concurrent_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5)))
 
 
-def test_unreliable_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5)), reliable=False)
+def test_unreliable_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5)), reliable=False)
 
 
-def test_unreliable_one_key_4a(play: Play) -> None:
+def test_unreliable_one_key_4a(run_scenario: RunScenario) -> None:
     """Five clients append to one key, and every element arrives once."""
 
     async def scenario(cluster: KvCluster) -> None:
@@ -55,42 +55,42 @@ def test_unreliable_one_key_4a(play: Play) -> None:
             check_elements(me, value, 10)
         assert len(value) == sum(len(element(me, n)) for me in range(5) for n in range(10))
 
-    play(scenario, servers=3, reliable=False)
+    run_scenario(scenario, servers=3, reliable=False)
 
 
-def test_one_partition_4a(play: Play) -> None:
-    play(strings_one_partition)
+def test_one_partition_4a(run_scenario: RunScenario) -> None:
+    run_scenario(strings_one_partition)
 
 
-def test_many_partitions_one_client_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=1, partitions=True)))
+def test_many_partitions_one_client_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=1, partitions=True)))
 
 
-def test_many_partitions_many_clients_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5, partitions=True)))
+def test_many_partitions_many_clients_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5, partitions=True)))
 
 
-def test_persist_one_client_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=1, crash=True)))
+def test_persist_one_client_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=1, crash=True)))
 
 
-def test_persist_concurrent_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True)))
+def test_persist_concurrent_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5, crash=True)))
 
 
-def test_persist_concurrent_unreliable_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True)), reliable=False)
+def test_persist_concurrent_unreliable_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5, crash=True)), reliable=False)
 
 
-def test_persist_partition_4a(play: Play) -> None:
-    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True, partitions=True)))
+def test_persist_partition_4a(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, plan=FaultOptions(clients=5, crash=True, partitions=True)))
 
 
-def test_persist_partition_unreliable_4a(play: Play) -> None:
+def test_persist_partition_unreliable_4a(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_strings, plan=plan), reliable=False)
+    run_scenario(partial(many_strings, plan=plan), reliable=False)
 
 
-def test_persist_partition_unreliable_linearizable_4a(play: Play) -> None:
+def test_persist_partition_unreliable_linearizable_4a(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(partial(many_strings, plan=plan), servers=7, reliable=False)
+    run_scenario(partial(many_strings, plan=plan), servers=7, reliable=False)

@@ -8,7 +8,7 @@ import pytest
 from labs.harness.edition import Edition
 from labs.harness.kv_cluster import ELECTION_SECONDS, RAFT_STATE_FACTOR, KvCluster
 from labs.harness.kv_tests import FaultOptions, many_strings, strings_speed
-from tests.support.kv_lab import Play
+from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2024
 pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
@@ -16,7 +16,7 @@ MAXRAFTSTATE = 1000
 SNAPSHOT_BYTES_MAX = 500
 
 
-def test_snapshot_rpc_4b(play: Play) -> None:
+def test_snapshot_rpc_4b(run_scenario: RunScenario) -> None:
     """A server that missed entries that the others compacted gets a snapshot, and can then lead."""
 
     async def scenario(cluster: KvCluster) -> None:
@@ -45,10 +45,10 @@ def test_snapshot_rpc_4b(play: Play) -> None:
         for key, value in (("c", "C"), ("e", "E"), ("1", "1")):
             await clerk.check_get(key, value)
 
-    play(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_size_4b(play: Play) -> None:
+def test_snapshot_size_4b(run_scenario: RunScenario) -> None:
     """A snapshot holds only the current state, not its history."""
 
     async def scenario(cluster: KvCluster) -> None:
@@ -62,41 +62,43 @@ def test_snapshot_size_4b(play: Play) -> None:
         assert cluster.group.log_size() <= RAFT_STATE_FACTOR * MAXRAFTSTATE, "logs were not cut"
         assert 0 < cluster.group.snapshot_size() <= SNAPSHOT_BYTES_MAX
 
-    play(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-def test_speed_4b(play: Play) -> None:
-    play(strings_speed, servers=3, maxraftstate=MAXRAFTSTATE)
+def test_speed_4b(run_scenario: RunScenario) -> None:
+    run_scenario(strings_speed, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_recover_4b(play: Play) -> None:
+def test_snapshot_recover_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=1, crash=True)
-    play(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_recover_many_clients_4b(play: Play) -> None:
+def test_snapshot_recover_many_clients_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=20, crash=True)
-    play(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_unreliable_4b(play: Play) -> None:
+def test_snapshot_unreliable_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5)
-    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_unreliable_recover_4b(play: Play) -> None:
+def test_snapshot_unreliable_recover_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True)
-    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_unreliable_recover_concurrent_partition_4b(play: Play) -> None:
+def test_snapshot_unreliable_recover_concurrent_partition_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4b(play: Play) -> None:
+def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4b(
+    run_scenario: RunScenario,
+) -> None:
     plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(
+    run_scenario(
         partial(many_strings, plan=plan),
         servers=7,
         reliable=False,

@@ -11,71 +11,71 @@ from labs.harness.kv_tests import (
     versioned_one_partition,
     versioned_speed,
 )
-from tests.support.kv_lab import Play
+from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2025
 
 
 @pytest.mark.slow
-def test_basic_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=1)))
+def test_basic_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=1)))
 
 
 @pytest.mark.release
-def test_speed_4b(play: Play) -> None:
-    play(versioned_speed, servers=3)
+def test_speed_4b(run_scenario: RunScenario) -> None:
+    run_scenario(versioned_speed, servers=3)
 
 
 @pytest.mark.release
-def test_concurrent_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5)))
+def test_concurrent_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5)))
 
 
 @pytest.mark.release
-def test_unreliable_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5)), reliable=False)
+def test_unreliable_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5)), reliable=False)
 
 
-def test_one_partition_4b(play: Play) -> None:
-    play(versioned_one_partition, reliable=False)
-
-
-@pytest.mark.release
-def test_many_partitions_one_client_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=1, partitions=True)))
+def test_one_partition_4b(run_scenario: RunScenario) -> None:
+    run_scenario(versioned_one_partition, reliable=False)
 
 
 @pytest.mark.release
-def test_many_partitions_many_clients_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5, partitions=True)))
-
-
-def test_persist_one_client_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=1, crash=True)))
+def test_many_partitions_one_client_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=1, partitions=True)))
 
 
 @pytest.mark.release
-def test_persist_concurrent_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)))
+def test_many_partitions_many_clients_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5, partitions=True)))
+
+
+def test_persist_one_client_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=1, crash=True)))
+
+
+@pytest.mark.release
+def test_persist_concurrent_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)))
 
 
 @pytest.mark.slow
-def test_persist_concurrent_unreliable_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)), reliable=False)
+def test_persist_concurrent_unreliable_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)), reliable=False)
 
 
 @pytest.mark.release
-def test_persist_partition_4b(play: Play) -> None:
-    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True, partitions=True)))
+def test_persist_partition_4b(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_versioned, plan=FaultOptions(clients=5, crash=True, partitions=True)))
 
 
 @pytest.mark.release
-def test_persist_partition_unreliable_4b(play: Play) -> None:
+def test_persist_partition_unreliable_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_versioned, plan=plan), reliable=False)
+    run_scenario(partial(many_versioned, plan=plan), reliable=False)
 
 
 @pytest.mark.release
-def test_persist_partition_unreliable_linearizable_4b(play: Play) -> None:
+def test_persist_partition_unreliable_linearizable_4b(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(partial(many_versioned, plan=plan), servers=7, reliable=False)
+    run_scenario(partial(many_versioned, plan=plan), servers=7, reliable=False)

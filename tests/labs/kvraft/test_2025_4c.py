@@ -8,14 +8,14 @@ import pytest
 from labs.harness.edition import Edition
 from labs.harness.kv_cluster import ELECTION_SECONDS, RAFT_STATE_FACTOR, KvCluster
 from labs.harness.kv_tests import FaultOptions, many_versioned, versioned_speed
-from tests.support.kv_lab import Play
+from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2025
 MAXRAFTSTATE = 1000
 SNAPSHOT_BYTES_MAX = 500
 
 
-def test_snapshot_rpc_4c(play: Play) -> None:
+def test_snapshot_rpc_4c(run_scenario: RunScenario) -> None:
     """A server that missed entries that the others compacted gets a snapshot, and can then lead."""
 
     async def scenario(cluster: KvCluster) -> None:
@@ -47,11 +47,11 @@ def test_snapshot_rpc_4c(play: Play) -> None:
         await clerk.check_get("e", "E", ver_e)
         await clerk.check_get("1", "1", 1)
 
-    play(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.slow
-def test_snapshot_size_4c(play: Play) -> None:
+def test_snapshot_size_4c(run_scenario: RunScenario) -> None:
     """A snapshot holds only the current state, not its history."""
 
     async def scenario(cluster: KvCluster) -> None:
@@ -65,47 +65,49 @@ def test_snapshot_size_4c(play: Play) -> None:
         assert cluster.group.log_size() <= RAFT_STATE_FACTOR * MAXRAFTSTATE, "logs were not cut"
         assert 0 < cluster.group.snapshot_size() <= SNAPSHOT_BYTES_MAX
 
-    play(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_speed_4c(play: Play) -> None:
-    play(versioned_speed, servers=3, maxraftstate=MAXRAFTSTATE)
+def test_speed_4c(run_scenario: RunScenario) -> None:
+    run_scenario(versioned_speed, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-def test_snapshot_recover_4c(play: Play) -> None:
+def test_snapshot_recover_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=1, crash=True)
-    play(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_snapshot_recover_many_clients_4c(play: Play) -> None:
+def test_snapshot_recover_many_clients_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=20, crash=True)
-    play(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_snapshot_unreliable_4c(play: Play) -> None:
+def test_snapshot_unreliable_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5)
-    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_snapshot_unreliable_recover_4c(play: Play) -> None:
+def test_snapshot_unreliable_recover_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True)
-    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_snapshot_unreliable_recover_concurrent_partition_4c(play: Play) -> None:
+def test_snapshot_unreliable_recover_concurrent_partition_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
+    run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
-def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(play: Play) -> None:
+def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(
+    run_scenario: RunScenario,
+) -> None:
     plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(
+    run_scenario(
         partial(many_versioned, plan=plan),
         servers=7,
         reliable=False,

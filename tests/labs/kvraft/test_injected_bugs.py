@@ -166,7 +166,7 @@ def test_a_broken_safeguard_is_caught(
 ) -> None:
     sabotage(monkeypatch)
 
-    def play(seed: str) -> None:
+    def run_seed(seed: str) -> None:
         async def main() -> None:
             cluster = KvCluster(
                 5,
@@ -180,13 +180,13 @@ def test_a_broken_safeguard_is_caught(
 
         run_lab(main(), seed=seed, test="a mutant")
 
-    assert is_caught(play)
+    assert is_caught(run_seed)
 
 
-def is_caught(play: Callable[[str], None]) -> bool:
+def is_caught(run_seed: Callable[[str], None]) -> bool:
     for seed in range(SEEDS):
         try:
-            play(f"teeth/{seed}")
+            run_seed(f"teeth/{seed}")
         except FAILURES:
             return True
     return False
@@ -239,11 +239,11 @@ def test_a_broken_server_or_clerk_is_caught(
 ) -> None:
     sabotage(monkeypatch)
 
-    def play(seed: str) -> None:
+    def run_seed(seed: str) -> None:
         async def main() -> None:
             async with KvsrvCluster(seed=seed, edition=edition, reliable=False) as cluster:
                 await scenario(cluster)
 
         run_lab(main(), seed=seed, test="a mutant")
 
-    assert is_caught(play)
+    assert is_caught(run_seed)

@@ -7,15 +7,17 @@ import pytest
 
 from labs.harness.edition import TEST_SECONDS_MAX, run_lab, seed_of
 from labs.harness.kvsrv_cluster import KvsrvCluster
-from tests.support.kvsrv_lab import Play
+from tests.support.kvsrv_lab import RunScenario
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> Play:
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     edition = request.module.EDITION
     seed = seed_of(request.node.name.partition("[")[0], edition)
 
-    def play(scenario: Callable[[KvsrvCluster], Awaitable[None]], *, reliable: bool = True) -> None:
+    def run_scenario(
+        scenario: Callable[[KvsrvCluster], Awaitable[None]], *, reliable: bool = True
+    ) -> None:
         async def main() -> None:
             cluster = KvsrvCluster(seed=seed, edition=edition, reliable=reliable)
             async with asyncio.timeout(TEST_SECONDS_MAX), cluster:
@@ -23,4 +25,4 @@ def play(request: pytest.FixtureRequest) -> Play:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

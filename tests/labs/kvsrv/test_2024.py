@@ -17,7 +17,7 @@ from labs.harness.edition import Edition
 from labs.harness.kv_tests import check_elements, element
 from labs.harness.kvsrv_cluster import KvsrvCluster, many_strings
 from labs.kvsrv import Clerk
-from tests.support.kvsrv_lab import Play
+from tests.support.kvsrv_lab import RunScenario
 from tests.support.memory import held_bytes
 
 EDITION = Edition.E2024
@@ -31,19 +31,19 @@ PUT_CLIENT_BYTES_MAX = 200
 GET_CLIENT_BYTES_MAX = 10
 
 
-def test_basic_2(play: Play) -> None:
-    play(partial(many_strings, clients=1))
+def test_basic_2(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, clients=1))
 
 
-def test_concurrent_2(play: Play) -> None:
-    play(partial(many_strings, clients=5))
+def test_concurrent_2(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, clients=5))
 
 
-def test_unreliable_2(play: Play) -> None:
-    play(partial(many_strings, clients=5), reliable=False)
+def test_unreliable_2(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_strings, clients=5), reliable=False)
 
 
-def test_unreliable_one_key_2(play: Play) -> None:
+def test_unreliable_one_key_2(run_scenario: RunScenario) -> None:
     """Five clients append to one key, and every element arrives once."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -63,7 +63,7 @@ def test_unreliable_one_key_2(play: Play) -> None:
             check_elements(me, value, 10)
         assert len(value) == sum(len(element(me, n)) for me in range(5) for n in range(10))
 
-    play(scenario, reliable=False)
+    run_scenario(scenario, reliable=False)
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def large(cluster: KvsrvCluster) -> str:
 
 
 @pytest.mark.usefixtures("traced")
-def test_mem_get_2(play: Play) -> None:
+def test_mem_get_2(run_scenario: RunScenario) -> None:
     """A value that two clerks have read is freed once it is overwritten."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -100,11 +100,11 @@ def test_mem_get_2(play: Play) -> None:
 
         assert heap_mib() < LARGE_MIB
 
-    play(scenario, reliable=False)
+    run_scenario(scenario, reliable=False)
 
 
 @pytest.mark.usefixtures("traced")
-def test_mem_put_2(play: Play) -> None:
+def test_mem_put_2(run_scenario: RunScenario) -> None:
     async def scenario(cluster: KvsrvCluster) -> None:
         ck0, ck1 = Clerk(cluster.end()), Clerk(cluster.end())
         await ck0.put("k", large(cluster))
@@ -112,11 +112,11 @@ def test_mem_put_2(play: Play) -> None:
 
         assert heap_mib() < LARGE_MIB
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.usefixtures("traced")
-def test_mem_append_2(play: Play) -> None:
+def test_mem_append_2(run_scenario: RunScenario) -> None:
     """The server keeps both pieces, and one old value in case a clerk retries."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -126,14 +126,14 @@ def test_mem_append_2(play: Play) -> None:
 
         assert heap_mib() <= 3 * LARGE_MIB
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def batches(clerks: list[Clerk]) -> Iterator[list[Clerk]]:
     return (clerks[at : at + AT_ONCE] for at in range(0, len(clerks), AT_ONCE))
 
 
-def test_mem_put_many_clients(play: Play) -> None:
+def test_mem_put_many_clients(run_scenario: RunScenario) -> None:
     """The state kept for a client that has written once is small, and includes no value."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -147,10 +147,10 @@ def test_mem_put_many_clients(play: Play) -> None:
 
         assert (held_bytes(cluster.server) - before) / CLIENTS <= PUT_CLIENT_BYTES_MAX
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_mem_get_many_clients(play: Play) -> None:
+def test_mem_get_many_clients(run_scenario: RunScenario) -> None:
     """The server keeps no state for a client that only reads."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -164,11 +164,11 @@ def test_mem_get_many_clients(play: Play) -> None:
 
         assert (held_bytes(cluster.server) - before) / CLIENTS < GET_CLIENT_BYTES_MAX
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.usefixtures("traced")
-def test_mem_many_appends(play: Play) -> None:
+def test_mem_many_appends(run_scenario: RunScenario) -> None:
     """As the value grows, its earlier versions are not retained."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -181,4 +181,4 @@ def test_mem_many_appends(play: Play) -> None:
         gc.collect()
         assert tracemalloc.get_traced_memory()[0] < 3 * 1000 * VALUE_CHARACTERS
 
-    play(scenario)
+    run_scenario(scenario)

@@ -10,7 +10,7 @@ from labs.harness.kv_tests import check_puts, spawn_putters
 from labs.harness.kvsrv_cluster import KvsrvCluster
 from labs.kv import Err
 from labs.kvsrv import VersionedClerk
-from tests.support.kvsrv_lab import Play
+from tests.support.kvsrv_lab import RunScenario
 from tests.support.memory import held_bytes
 
 EDITION = Edition.E2025
@@ -20,7 +20,7 @@ CLIENT_BYTES_MAX = 200
 TRIES = 100
 
 
-def test_reliable_put(play: Play) -> None:
+def test_reliable_put(run_scenario: RunScenario) -> None:
     async def scenario(cluster: KvsrvCluster) -> None:
         clerk = cluster.versioned()
 
@@ -30,10 +30,10 @@ def test_reliable_put(play: Play) -> None:
         assert await clerk.put("y", "6.5840", 1) is Err.NO_KEY
         assert (await clerk.get("y")).err is Err.NO_KEY
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_put_concurrent_reliable(play: Play) -> None:
+def test_put_concurrent_reliable(run_scenario: RunScenario) -> None:
     async def scenario(cluster: KvsrvCluster) -> None:
         puts = await spawn_putters(
             cluster.versioned, cluster.delete, 10, ["k"], cluster.rng, seconds=1.0
@@ -42,11 +42,11 @@ def test_put_concurrent_reliable(play: Play) -> None:
         assert puts.ok > 0 and puts.maybe == 0, "no doubt on a reliable network"
         await check_puts(cluster.versioned(), "k", puts, reliable=True)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
-def test_mem_put_many_clients_reliable(play: Play) -> None:
+def test_mem_put_many_clients_reliable(run_scenario: RunScenario) -> None:
     """The server keeps no per-client state."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -63,10 +63,10 @@ def test_mem_put_many_clients_reliable(play: Play) -> None:
         assert held_bytes(cluster.server) <= before + CLIENT_BYTES_MAX * CLIENTS
         assert held_bytes(cluster.server) <= before + 2 * VALUE_CHARACTERS, "one value, in fact"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_unreliable_net(play: Play) -> None:
+def test_unreliable_net(run_scenario: RunScenario) -> None:
     """A lost reply makes a put return ErrMaybe, but the put is still applied exactly once."""
 
     async def scenario(cluster: KvsrvCluster) -> None:
@@ -84,4 +84,4 @@ def test_unreliable_net(play: Play) -> None:
             assert json.loads(read.value) == 0, "the first attempt's value"
         assert doubts > 0, "some answer was lost in a hundred tries"
 
-    play(scenario, reliable=False)
+    run_scenario(scenario, reliable=False)

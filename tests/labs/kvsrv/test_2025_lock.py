@@ -9,7 +9,7 @@ from labs.harness.kv_tests import Clients
 from labs.harness.kvsrv_cluster import KvsrvCluster
 from labs.kv import Err
 from labs.kvsrv import Lock
-from tests.support.kvsrv_lab import Play
+from tests.support.kvsrv_lab import RunScenario
 
 EDITION = Edition.E2025
 CLIENTS = 10
@@ -40,17 +40,17 @@ async def many_clients(cluster: KvsrvCluster, count: int) -> None:
     assert sum(await clients.run(bodies, SECONDS)) > 0
 
 
-def test_one_client_reliable(play: Play) -> None:
-    play(partial(many_clients, count=1))
+def test_one_client_reliable(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_clients, count=1))
 
 
-def test_many_clients_reliable(play: Play) -> None:
-    play(partial(many_clients, count=CLIENTS))
+def test_many_clients_reliable(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_clients, count=CLIENTS))
 
 
-def test_one_client_unreliable(play: Play) -> None:
-    play(partial(many_clients, count=1), reliable=False)
+def test_one_client_unreliable(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_clients, count=1), reliable=False)
 
 
-def test_many_clients_unreliable(play: Play) -> None:
-    play(partial(many_clients, count=CLIENTS), reliable=False)
+def test_many_clients_unreliable(run_scenario: RunScenario) -> None:
+    run_scenario(partial(many_clients, count=CLIENTS), reliable=False)

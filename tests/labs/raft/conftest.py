@@ -6,7 +6,7 @@ from labs.harness.edition import Edition, implementation, run_lab, seed_of
 from labs.harness.foreign import maker_of
 from labs.harness.raft_cluster import RaftCluster
 from labs.raft import Raft
-from tests.support.raft_lab import Play, Scenario
+from tests.support.raft_lab import RunScenario, Scenario
 
 
 @pytest.fixture(params=list(Edition), ids=[edition.value for edition in Edition])
@@ -16,11 +16,11 @@ def edition(request: pytest.FixtureRequest) -> Edition:
 
 
 @pytest.fixture
-def play(edition: Edition, request: pytest.FixtureRequest) -> Play:
+def run_scenario(edition: Edition, request: pytest.FixtureRequest) -> RunScenario:
     title = request.node.name.partition("[")[0]
     seed = seed_of(title, edition)
 
-    def play(
+    def run_scenario(
         scenario: Scenario, *, servers: int, reliable: bool = True, snapshots: bool = False
     ) -> None:
         foreign = implementation()
@@ -40,4 +40,4 @@ def play(edition: Edition, request: pytest.FixtureRequest) -> Play:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

@@ -3,10 +3,10 @@
 import asyncio
 
 from labs.harness.raft_cluster import ELECTION_SECONDS, RaftCluster
-from tests.support.raft_lab import Play
+from tests.support.raft_lab import RunScenario
 
 
-def test_initial_election_3a(play: Play) -> None:
+def test_initial_election_3a(run_scenario: RunScenario) -> None:
     """A leader is elected, and remains the leader if nothing fails."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -20,10 +20,10 @@ def test_initial_election_3a(play: Play) -> None:
         assert cluster.check_terms() == term, "the term changed though nothing failed"
         await cluster.check_one_leader()
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_reelection_3a(play: Play) -> None:
+def test_reelection_3a(run_scenario: RunScenario) -> None:
     """A new leader is elected when the old one is disconnected, but not without a majority."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -44,10 +44,10 @@ def test_reelection_3a(play: Play) -> None:
         cluster.connect(leader2)
         await cluster.check_one_leader()
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_many_elections_3a(play: Play) -> None:
+def test_many_elections_3a(run_scenario: RunScenario) -> None:
     """Seven servers elect leaders with three of them disconnected at a time."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -61,4 +61,4 @@ def test_many_elections_3a(play: Play) -> None:
                 cluster.connect(i)
         await cluster.check_one_leader()
 
-    play(scenario, servers=7)
+    run_scenario(scenario, servers=7)

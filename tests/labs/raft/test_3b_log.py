@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labs.harness.raft_cluster import ELECTION_SECONDS, RaftCluster
-from tests.support.raft_lab import Play
+from tests.support.raft_lab import RunScenario
 
 
 def random_command(cluster: RaftCluster) -> int:
@@ -13,16 +13,16 @@ def random_command(cluster: RaftCluster) -> int:
     return cluster.rng.getrandbits(63)
 
 
-def test_basic_agree_3b(play: Play) -> None:
+def test_basic_agree_3b(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         for index in range(1, 4):
             assert cluster.n_committed(index)[0] == 0, "some have committed before start()"
             assert await cluster.one(index * 100, 3, retry=False) == index
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_rpc_bytes_3b(play: Play) -> None:
+def test_rpc_bytes_3b(run_scenario: RunScenario) -> None:
     """Each command is sent to each peer just once."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -36,10 +36,10 @@ def test_rpc_bytes_3b(play: Play) -> None:
 
         assert cluster.bytes_total - before <= 3 * sent + 50_000
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_follower_failure_3b(play: Play) -> None:
+def test_follower_failure_3b(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(101, 3, retry=False)
         leader1 = await cluster.check_one_leader()
@@ -57,10 +57,10 @@ def test_follower_failure_3b(play: Play) -> None:
 
         assert cluster.n_committed(4)[0] == 0, "committed without a majority"
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_leader_failure_3b(play: Play) -> None:
+def test_leader_failure_3b(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(101, 3, retry=False)
         cluster.disconnect(await cluster.check_one_leader())
@@ -75,10 +75,10 @@ def test_leader_failure_3b(play: Play) -> None:
 
         assert cluster.n_committed(4)[0] == 0, "committed without a majority"
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_fail_agree_3b(play: Play) -> None:
+def test_fail_agree_3b(run_scenario: RunScenario) -> None:
     """A disconnected follower reconnects and catches up."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -96,10 +96,10 @@ def test_fail_agree_3b(play: Play) -> None:
         await asyncio.sleep(ELECTION_SECONDS)
         await cluster.one(107, 3, retry=True)
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_fail_no_agree_3b(play: Play) -> None:
+def test_fail_no_agree_3b(run_scenario: RunScenario) -> None:
     """No agreement is reached while too many followers are disconnected."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -120,10 +120,10 @@ def test_fail_no_agree_3b(play: Play) -> None:
         assert started.at in (2, 3)
         await cluster.one(1000, 5, retry=True)
 
-    play(scenario, servers=5)
+    run_scenario(scenario, servers=5)
 
 
-def test_concurrent_starts_3b(play: Play) -> None:
+def test_concurrent_starts_3b(run_scenario: RunScenario) -> None:
     async def attempt(cluster: RaftCluster) -> bool:
         """Return False if the term changed meanwhile, which invalidates the attempt."""
         leader = cluster.server(await cluster.check_one_leader())
@@ -156,10 +156,10 @@ def test_concurrent_starts_3b(play: Play) -> None:
                 return
         pytest.fail("the term changed too often")
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-def test_rejoin_3b(play: Play) -> None:
+def test_rejoin_3b(run_scenario: RunScenario) -> None:
     """A partitioned leader rejoins with uncommitted entries."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -178,11 +178,11 @@ def test_rejoin_3b(play: Play) -> None:
         cluster.connect(leader2)
         await cluster.one(105, 3, retry=True)
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
 @pytest.mark.slow
-def test_backup_3b(play: Play) -> None:
+def test_backup_3b(run_scenario: RunScenario) -> None:
     """A leader backs up quickly over logs that differ in many entries."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -226,10 +226,10 @@ def test_backup_3b(play: Play) -> None:
             cluster.connect(i)
         await cluster.one(random_command(cluster), 5, retry=True)
 
-    play(scenario, servers=5)
+    run_scenario(scenario, servers=5)
 
 
-def test_count_3b(play: Play) -> None:
+def test_count_3b(run_scenario: RunScenario) -> None:
     """RPC counts stay low for an election, for agreement, and when idle."""
 
     async def attempt(cluster: RaftCluster) -> bool:
@@ -272,4 +272,4 @@ def test_count_3b(play: Play) -> None:
         await asyncio.sleep(ELECTION_SECONDS)
         assert cluster.rpc_total - before <= 3 * 20, "too many RPCs for a second of idleness"
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)

@@ -7,7 +7,7 @@ import pytest
 
 from labs.harness.edition import Edition, LabFailure
 from labs.harness.raft_cluster import ELECTION_SECONDS, RaftCluster
-from tests.support.raft_lab import Play
+from tests.support.raft_lab import RunScenario
 from tests.support.seeds import release_except
 
 
@@ -23,7 +23,7 @@ def take_down(cluster: RaftCluster, i: int) -> None:
         cluster.disconnect(i)
 
 
-def test_persist1_3c(play: Play) -> None:
+def test_persist1_3c(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         await cluster.one(11, 3, retry=True)
         if cluster.edition is Edition.E2025:
@@ -53,11 +53,11 @@ def test_persist1_3c(play: Play) -> None:
         await cluster.restart(i3)
         await cluster.one(16, 3, retry=True)
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
 @pytest.mark.slow
-def test_persist2_3c(play: Play) -> None:
+def test_persist2_3c(run_scenario: RunScenario) -> None:
     async def bring_back(cluster: RaftCluster, i: int) -> None:
         if cluster.edition is Edition.E2025:
             await cluster.restart(i)
@@ -86,11 +86,11 @@ def test_persist2_3c(play: Play) -> None:
                 await bring_back(cluster, (leader1 + k) % 5)
         await cluster.one(1000, 5, retry=True)
 
-    play(scenario, servers=5)
+    run_scenario(scenario, servers=5)
 
 
 @pytest.mark.slow
-def test_persist3_3c(play: Play) -> None:
+def test_persist3_3c(run_scenario: RunScenario) -> None:
     """A partitioned leader and one follower crash; the leader restarts."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -105,12 +105,12 @@ def test_persist3_3c(play: Play) -> None:
         await cluster.one(103, 2, retry=True)
         await cluster.restart((leader + 1) % 3)
         await cluster.one(104, 3, retry=True)
-        await play_the_vote(cluster)
+        await run_vote_scenario(cluster)
 
-    play(scenario, servers=3)
+    run_scenario(scenario, servers=3)
 
 
-async def play_the_vote(cluster: RaftCluster) -> None:
+async def run_vote_scenario(cluster: RaftCluster) -> None:
     """A server votes once per term, even across a restart (Raft (extended), section 5.2).
 
     A server that forgets its vote gives the term a second leader.
@@ -142,7 +142,7 @@ async def pause(cluster: RaftCluster) -> None:
     await asyncio.sleep(cluster.rng.randrange(longest) / 1000)
 
 
-async def play_the_figure(cluster: RaftCluster) -> None:
+async def run_figure_scenario(cluster: RaftCluster) -> None:
     """Reproduce figure 8 of Raft (extended) step by step, since random runs seldom reach it.
 
     An entry that a majority holds is overwritten, so no server may have treated it as committed.
@@ -180,11 +180,11 @@ async def play_the_figure(cluster: RaftCluster) -> None:
 
 
 @pytest.mark.slow
-def test_figure8_3c(play: Play) -> None:
+def test_figure8_3c(run_scenario: RunScenario) -> None:
     """Figure 8: run the figure itself, then repeatedly crash leaders soon after they append."""
 
     async def scenario(cluster: RaftCluster) -> None:
-        await play_the_figure(cluster)
+        await run_figure_scenario(cluster)
         up = 5
         for _ in range(1000):
             leader = -1
@@ -205,11 +205,11 @@ def test_figure8_3c(play: Play) -> None:
                 await cluster.restart(i)
         await cluster.one(random_command(cluster), 5, retry=True)
 
-    play(scenario, servers=5)
+    run_scenario(scenario, servers=5)
 
 
 @pytest.mark.slow
-def test_unreliable_agree_3c(play: Play) -> None:
+def test_unreliable_agree_3c(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         background = []
         for number in range(1, 50):
@@ -221,7 +221,7 @@ def test_unreliable_agree_3c(play: Play) -> None:
         await asyncio.gather(*background)
         await cluster.one(100, 5, retry=True)
 
-    play(scenario, servers=5, reliable=False)
+    run_scenario(scenario, servers=5, reliable=False)
 
 
 @pytest.mark.slow
@@ -231,7 +231,7 @@ def test_unreliable_agree_3c(play: Play) -> None:
     indirect=True,
     ids=lambda edition: edition.value,
 )
-def test_figure8_unreliable_3c(play: Play) -> None:
+def test_figure8_unreliable_3c(run_scenario: RunScenario) -> None:
     """Figure 8 with message loss and, from round 200 on, long-delayed replies."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -259,7 +259,7 @@ def test_figure8_unreliable_3c(play: Play) -> None:
                 cluster.connect(i)
         await cluster.one(cluster.rng.randrange(10_000), 5, retry=True)
 
-    play(scenario, servers=5, reliable=False)
+    run_scenario(scenario, servers=5, reliable=False)
 
 
 async def churning_client(cluster: RaftCluster, me: int, stopped: Callable[[], bool]) -> list[int]:
@@ -285,7 +285,7 @@ async def churning_client(cluster: RaftCluster, me: int, stopped: Callable[[], b
     return seen
 
 
-def churn(play: Play, *, reliable: bool) -> None:
+def churn(run_scenario: RunScenario, *, reliable: bool) -> None:
     """No committed command is lost while servers come and go and three clients start commands."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -319,14 +319,14 @@ def churn(play: Play, *, reliable: bool) -> None:
         assert seen, "no client saw a command committed"
         assert set(seen) <= committed, "a command that was committed is gone"
 
-    play(scenario, servers=5, reliable=reliable)
+    run_scenario(scenario, servers=5, reliable=reliable)
 
 
 @pytest.mark.release
-def test_reliable_churn_3c(play: Play) -> None:
-    churn(play, reliable=True)
+def test_reliable_churn_3c(run_scenario: RunScenario) -> None:
+    churn(run_scenario, reliable=True)
 
 
 @pytest.mark.release
-def test_unreliable_churn_3c(play: Play) -> None:
-    churn(play, reliable=False)
+def test_unreliable_churn_3c(run_scenario: RunScenario) -> None:
+    churn(run_scenario, reliable=False)

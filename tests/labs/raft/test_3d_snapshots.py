@@ -4,7 +4,7 @@ import pytest
 
 from labs.harness.edition import Edition
 from labs.harness.raft_cluster import LOG_BYTES_MAX, SNAPSHOT_INTERVAL, RaftCluster
-from tests.support.raft_lab import Play
+from tests.support.raft_lab import RunScenario
 
 ITERATIONS = 30
 
@@ -19,7 +19,7 @@ def some(cluster: RaftCluster) -> int:
 
 
 def snapshots_of_a_lagging_server(
-    play: Play, *, reliable: bool, disconnect: bool = False, crash: bool = False
+    run_scenario: RunScenario, *, reliable: bool, disconnect: bool = False, crash: bool = False
 ) -> None:
     """The official `snapcommon`: a server misses entries that the others then compact."""
 
@@ -53,36 +53,36 @@ def snapshots_of_a_lagging_server(
                 await cluster.one(random_command(cluster), 3, retry=True)
                 leader1 = await cluster.check_one_leader()
 
-    play(scenario, servers=3, reliable=reliable, snapshots=True)
+    run_scenario(scenario, servers=3, reliable=reliable, snapshots=True)
 
 
 @pytest.mark.slow
-def test_snapshot_basic_3d(play: Play) -> None:
-    snapshots_of_a_lagging_server(play, reliable=True)
+def test_snapshot_basic_3d(run_scenario: RunScenario) -> None:
+    snapshots_of_a_lagging_server(run_scenario, reliable=True)
 
 
 @pytest.mark.slow
-def test_snapshot_install_3d(play: Play) -> None:
-    snapshots_of_a_lagging_server(play, reliable=True, disconnect=True)
+def test_snapshot_install_3d(run_scenario: RunScenario) -> None:
+    snapshots_of_a_lagging_server(run_scenario, reliable=True, disconnect=True)
 
 
 @pytest.mark.slow
-def test_snapshot_install_unreliable_3d(play: Play) -> None:
-    snapshots_of_a_lagging_server(play, reliable=False, disconnect=True)
+def test_snapshot_install_unreliable_3d(run_scenario: RunScenario) -> None:
+    snapshots_of_a_lagging_server(run_scenario, reliable=False, disconnect=True)
 
 
 @pytest.mark.slow
-def test_snapshot_install_crash_3d(play: Play) -> None:
-    snapshots_of_a_lagging_server(play, reliable=True, crash=True)
+def test_snapshot_install_crash_3d(run_scenario: RunScenario) -> None:
+    snapshots_of_a_lagging_server(run_scenario, reliable=True, crash=True)
 
 
 @pytest.mark.slow
-def test_snapshot_install_un_crash_3d(play: Play) -> None:
-    snapshots_of_a_lagging_server(play, reliable=False, crash=True)
+def test_snapshot_install_un_crash_3d(run_scenario: RunScenario) -> None:
+    snapshots_of_a_lagging_server(run_scenario, reliable=False, crash=True)
 
 
 @pytest.mark.slow
-def test_snapshot_all_crash_3d(play: Play, edition: Edition) -> None:
+def test_snapshot_all_crash_3d(run_scenario: RunScenario, edition: Edition) -> None:
     """All servers crash and restart, from a snapshot and the tail of the log."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -95,10 +95,10 @@ def test_snapshot_all_crash_3d(play: Play, edition: Edition) -> None:
             after = await cluster.one(random_command(cluster), 3, retry=True)
             assert after >= before + 1
 
-    play(scenario, servers=3, reliable=edition is Edition.E2024, snapshots=True)
+    run_scenario(scenario, servers=3, reliable=edition is Edition.E2024, snapshots=True)
 
 
-def test_snapshot_init_3d(play: Play, edition: Edition) -> None:
+def test_snapshot_init_3d(run_scenario: RunScenario, edition: Edition) -> None:
     """The state that is saved after a restart still includes the snapshot."""
 
     async def scenario(cluster: RaftCluster) -> None:
@@ -110,4 +110,4 @@ def test_snapshot_init_3d(play: Play, edition: Edition) -> None:
         await cluster.restart_all()
         await cluster.one(random_command(cluster), 3, retry=True)
 
-    play(scenario, servers=3, reliable=edition is Edition.E2024, snapshots=True)
+    run_scenario(scenario, servers=3, reliable=edition is Edition.E2024, snapshots=True)

@@ -1,9 +1,7 @@
 """Tests for pairing Raft requests and responses into single calls on the lab network."""
 
 import asyncio
-from collections.abc import Coroutine
 from random import Random
-from typing import Any
 
 from labrpc.sim.labnet import LabNetwork, LabServer
 from labrpc.sim.loop import run
@@ -52,10 +50,6 @@ class Pair:
         await asyncio.sleep(0.01)
 
 
-def play(scenario: Coroutine[Any, Any, None]) -> None:
-    run(scenario)
-
-
 def test_a_request_and_its_answer_are_one_call() -> None:
     async def scenario() -> None:
         pair = Pair()
@@ -66,7 +60,7 @@ def test_a_request_and_its_answer_are_one_call() -> None:
         assert pair.heard == [[reply(1)], [append(1)]]
         assert pair.network.total_count == 1
 
-    play(scenario())
+    run(scenario())
 
 
 def test_answers_go_to_the_requests_of_their_kind_in_order() -> None:
@@ -82,7 +76,7 @@ def test_answers_go_to_the_requests_of_their_kind_in_order() -> None:
         assert pair.heard == [[reply(1), reply(2), answer], [append(1), beat, append(2)]]
         assert pair.network.total_count == 3
 
-    play(scenario())
+    run(scenario())
 
 
 def test_unsolicited_response_is_sent_as_its_own_call() -> None:
@@ -94,7 +88,7 @@ def test_unsolicited_response_is_sent_as_its_own_call() -> None:
         assert pair.heard[0] == [reply(9)]
         assert pair.network.total_count == 1
 
-    play(scenario())
+    run(scenario())
 
 
 def test_unanswered_request_does_not_consume_a_later_response() -> None:
@@ -110,7 +104,7 @@ def test_unanswered_request_does_not_consume_a_later_response() -> None:
         assert pair.heard[0] == [reply(2), reply(3)]
         assert pair.network.total_count == 3, "the last reply needs its own RPC"
 
-    play(scenario())
+    run(scenario())
 
 
 def test_a_lost_chunk_is_sent_again_a_few_times() -> None:
@@ -125,7 +119,7 @@ def test_a_lost_chunk_is_sent_again_a_few_times() -> None:
         await pair.say(0, CHUNK)
         assert pair.heard[1] == [CHUNK]
 
-    play(scenario())
+    run(scenario())
 
 
 def test_closed_courier_neither_sends_nor_receives() -> None:
@@ -142,4 +136,4 @@ def test_closed_courier_neither_sends_nor_receives() -> None:
         assert pair.heard == [[], [append(1)]]
         assert pair.network.total_count == 2
 
-    play(scenario())
+    run(scenario())

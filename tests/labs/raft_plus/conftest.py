@@ -8,19 +8,21 @@ from labs.harness.edition import Edition, implementation, run_lab, seed_of
 from labs.harness.foreign import maker_of
 from labs.harness.raft_cluster import RaftCluster
 from labs.raft import Raft
-from tests.support.raft_lab import PlayMany, Scenario
+from tests.support.raft_lab import RunWithSeeds, Scenario
 
 QUICK_RUNS: Final = 2
 """The runs per test of our own Raft in `make test`. `labs run raft+` and release tests run all."""
 
 
 @pytest.fixture
-def play_many(request: pytest.FixtureRequest) -> PlayMany:
+def run_with_seeds(request: pytest.FixtureRequest) -> RunWithSeeds:
     # The first run uses exactly the given seed, so that a replay starts with the failed run.
     first = seed_of(request.node.name.partition("[")[0], Edition.E2025)
     is_quick = "not release" in request.config.getoption("markexpr")
 
-    def play(scenario: Scenario, *, servers: int = 5, runs: int, snapshots: bool = False) -> None:
+    def run_with_seeds(
+        scenario: Scenario, *, servers: int = 5, runs: int, snapshots: bool = False
+    ) -> None:
         foreign = implementation()
 
         async def main(seed: str) -> None:
@@ -39,4 +41,4 @@ def play_many(request: pytest.FixtureRequest) -> PlayMany:
             seed = f"{first}/{number}" if number else first
             run_lab(main(seed), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_with_seeds

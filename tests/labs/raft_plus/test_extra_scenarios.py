@@ -5,7 +5,7 @@ import pytest
 from labs.harness import extra_scenarios
 from labs.harness.extra_scenarios import FaultPlan, run_with_faults
 from labs.harness.raft_cluster import RaftCluster
-from tests.support.raft_lab import PlayMany, Scenario
+from tests.support.raft_lab import RunWithSeeds, Scenario
 
 
 def with_faults(plan: FaultPlan) -> Scenario:
@@ -16,17 +16,17 @@ def with_faults(plan: FaultPlan) -> Scenario:
 
 
 @pytest.mark.slow
-def test_late_votes(play_many: PlayMany) -> None:
+def test_late_votes(run_with_seeds: RunWithSeeds) -> None:
     """A vote counts only in the term in which it was requested."""
-    play_many(
+    run_with_seeds(
         with_faults(FaultPlan(call_faults=extra_scenarios.late_votes, pause=(0.2, 0.9))), runs=12
     )
 
 
 @pytest.mark.slow
-def test_late_appends(play_many: PlayMany) -> None:
+def test_late_appends(run_with_seeds: RunWithSeeds) -> None:
     """A follower's reply from an older term says nothing about its current log."""
-    play_many(
+    run_with_seeds(
         with_faults(
             FaultPlan(call_faults=extra_scenarios.late_appends, pause=(0.2, 0.7), leaders=0.9)
         ),
@@ -36,54 +36,54 @@ def test_late_appends(play_many: PlayMany) -> None:
 
 
 @pytest.mark.slow
-def test_late_acknowledgement(play_many: PlayMany) -> None:
+def test_late_acknowledgement(run_with_seeds: RunWithSeeds) -> None:
     """The scripted version: a stale reply must not make two of five servers count as a majority."""
-    play_many(extra_scenarios.late_acknowledgement, runs=2)
+    run_with_seeds(extra_scenarios.late_acknowledgement, runs=2)
 
 
 @pytest.mark.release
-def test_old_requests(play_many: PlayMany) -> None:
+def test_old_requests(run_with_seeds: RunWithSeeds) -> None:
     """A short, delayed append must not truncate the log, and one from an older term is rejected."""
-    play_many(
+    run_with_seeds(
         with_faults(FaultPlan(call_faults=extra_scenarios.old_requests, commands=0.1)), runs=8
     )
 
 
 @pytest.mark.release
-def test_requests_twice(play_many: PlayMany) -> None:
+def test_requests_twice(run_with_seeds: RunWithSeeds) -> None:
     """A duplicated request changes nothing."""
-    play_many(
+    run_with_seeds(
         with_faults(FaultPlan(call_faults=extra_scenarios.duplicate_requests, commands=0.1)), runs=8
     )
 
 
 @pytest.mark.release
-def test_old_snapshots(play_many: PlayMany) -> None:
+def test_old_snapshots(run_with_seeds: RunWithSeeds) -> None:
     """A delayed, outdated snapshot must not roll a server back."""
     plan = FaultPlan(call_faults=extra_scenarios.old_requests, commands=0.2, pause=(0.5, 2.0))
-    play_many(with_faults(plan), runs=6, snapshots=True)
+    run_with_seeds(with_faults(plan), runs=6, snapshots=True)
 
 
 @pytest.mark.release
-def test_split_votes(play_many: PlayMany) -> None:
+def test_split_votes(run_with_seeds: RunWithSeeds) -> None:
     """Seven servers lose each leader as soon as it is elected."""
-    play_many(with_faults(FaultPlan(pause=(0.05, 0.4), leaders=0.9)), servers=7, runs=5)
+    run_with_seeds(with_faults(FaultPlan(pause=(0.05, 0.4), leaders=0.9)), servers=7, runs=5)
 
 
 @pytest.mark.slow
-def test_crashes_in_elections(play_many: PlayMany) -> None:
+def test_crashes_in_elections(run_with_seeds: RunWithSeeds) -> None:
     """A vote survives a crash of the voter."""
-    play_many(extra_scenarios.crashes_in_elections, servers=3, runs=8)
+    run_with_seeds(extra_scenarios.crashes_in_elections, servers=3, runs=8)
 
 
-def test_stale_candidate(play_many: PlayMany) -> None:
+def test_stale_candidate(run_with_seeds: RunWithSeeds) -> None:
     """A candidate that cannot win must not keep others from winning."""
-    play_many(extra_scenarios.stale_candidate, runs=4)
+    run_with_seeds(extra_scenarios.stale_candidate, runs=4)
 
 
 @pytest.mark.release
-def test_laggards(play_many: PlayMany) -> None:
+def test_laggards(run_with_seeds: RunWithSeeds) -> None:
     """Partitioned leaders gather entries that must be truncated, and followers lag far behind."""
-    play_many(
+    run_with_seeds(
         with_faults(FaultPlan(commands=0.15, pause=(0.6, 2.5), leaders=0.9, crash=0.1)), runs=6
     )

@@ -7,19 +7,19 @@ import pytest
 from labs.harness.edition import IMPLEMENTATION_VARIABLE
 from tests.labs.raft_plus import test_extra_scenarios
 from tests.support.buggy_rafts import RIGHT, WRONG, BuggyRaft, write_variant
-from tests.support.raft_lab import PlayMany
+from tests.support.raft_lab import RunWithSeeds
 from tests.support.seeds import some
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", WRONG, ids=[f"{one.id} {one.what}" for one in WRONG])
 def test_a_mistake_is_found(
-    wrong: BuggyRaft, play_many: PlayMany, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    wrong: BuggyRaft, run_with_seeds: RunWithSeeds, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(IMPLEMENTATION_VARIABLE, wrong.write(tmp_path))
 
     with pytest.raises(Exception) as failure:
-        getattr(test_extra_scenarios, wrong.found_by)(play_many)
+        getattr(test_extra_scenarios, wrong.found_by)(run_with_seeds)
 
     assert "replay: LAB_SEED=" in "".join(failure.value.__notes__)
 
@@ -33,10 +33,10 @@ def test_a_mistake_is_found(
 def test_a_right_design_passes(
     test: str,
     name: str,
-    play_many: PlayMany,
+    run_with_seeds: RunWithSeeds,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv(IMPLEMENTATION_VARIABLE, write_variant(name, tmp_path))
 
-    getattr(test_extra_scenarios, test)(play_many)
+    getattr(test_extra_scenarios, test)(run_with_seeds)

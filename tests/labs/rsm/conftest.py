@@ -9,14 +9,14 @@ from labs.harness.edition import TEST_SECONDS_MAX, run_lab, seed_of
 from labs.harness.rsm_cluster import RsmCluster
 from labs.server.compaction import NEVER
 
-PlayRsm = Callable[..., None]
+RunScenario = Callable[..., None]
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> PlayRsm:
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     seed = seed_of(request.node.name.partition("[")[0], request.module.EDITION)
 
-    def play(
+    def run_scenario(
         scenario: Callable[[RsmCluster], Awaitable[None]], *, maxraftstate: int = NEVER
     ) -> None:
         async def main() -> None:
@@ -27,4 +27,4 @@ def play(request: pytest.FixtureRequest) -> PlayRsm:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

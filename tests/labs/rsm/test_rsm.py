@@ -15,7 +15,7 @@ from raft.types import Index
 from tests.support.memory_rows import MemoryRows
 
 EDITION = Edition.E2025
-Play = Callable[..., None]
+RunScenario = Callable[..., None]
 
 MAXRAFTSTATE = 1000
 NULLS = 100
@@ -23,26 +23,26 @@ SHUTDOWN_SECONDS_MAX = 11.0
 """A request is retried for 10 s."""
 
 
-def test_basic_4a(play: Play) -> None:
+def test_basic_4a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RsmCluster) -> None:
         for number in range(10):
             assert await cluster.inc() == number + 1
             await cluster.check_counter(number + 1, SERVERS)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_concurrent_4a(play: Play) -> None:
+def test_concurrent_4a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RsmCluster) -> None:
         replies = await asyncio.gather(*[cluster.inc() for _ in range(50)])
 
         assert sorted(replies) == list(range(1, 51)), "each increment has a reply of its own"
         await cluster.check_counter(50, SERVERS)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_leader_failure_4a(play: Play) -> None:
+def test_leader_failure_4a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RsmCluster) -> None:
         await cluster.inc()
         old = cluster.leader
@@ -52,10 +52,10 @@ def test_leader_failure_4a(play: Play) -> None:
         cluster.connect(old)
         await cluster.check_counter(count, SERVERS)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_leader_partition_4a(play: Play) -> None:
+def test_leader_partition_4a(run_scenario: RunScenario) -> None:
     """Requests at an isolated leader wait, and fail once it learns of a new leader."""
 
     async def scenario(cluster: RsmCluster) -> None:
@@ -78,7 +78,7 @@ def test_leader_partition_4a(play: Play) -> None:
         assert outcomes == [(Err.WRONG_LEADER, None)] * 100
         await cluster.check_counter(count, SERVERS)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def count_to_hundred_and_one(cluster: RsmCluster) -> None:
@@ -94,8 +94,8 @@ async def count_to_hundred_and_one(cluster: RsmCluster) -> None:
     await cluster.check_counter(101, SERVERS)
 
 
-def test_restart_replay_4a(play: Play) -> None:
-    play(count_to_hundred_and_one)
+def test_restart_replay_4a(run_scenario: RunScenario) -> None:
+    run_scenario(count_to_hundred_and_one)
 
 
 def test_commands_batched_in_one_entry_are_all_replayed() -> None:
@@ -138,12 +138,12 @@ async def shut_down_under_load(cluster: RsmCluster) -> None:
         await asyncio.gather(*nulls)
 
 
-def test_shutdown_4a(play: Play) -> None:
-    play(shut_down_under_load)
+def test_shutdown_4a(run_scenario: RunScenario) -> None:
+    run_scenario(shut_down_under_load)
 
 
 @pytest.mark.slow
-def test_restart_submit_4a(play: Play) -> None:
+def test_restart_submit_4a(run_scenario: RunScenario) -> None:
     """Requests that were pending before a restart are not confused with those replayed after it."""
 
     async def scenario(cluster: RsmCluster) -> None:
@@ -155,10 +155,10 @@ def test_restart_submit_4a(play: Play) -> None:
         await asyncio.sleep(1.0)
         await cluster.check_counter(count, SERVERS)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_snapshot_4c(play: Play) -> None:
+def test_snapshot_4c(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RsmCluster) -> None:
         for _ in range(100):
             await cluster.inc()
@@ -171,4 +171,4 @@ def test_snapshot_4c(play: Play) -> None:
         assert await cluster.inc() == 101
         await cluster.check_counter(101, SERVERS)
 
-    play(scenario, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, maxraftstate=MAXRAFTSTATE)

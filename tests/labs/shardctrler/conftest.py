@@ -11,10 +11,10 @@ Scenario = Callable[[ShardCtrlerCluster], Awaitable[None]]
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
+def run_scenario(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
     seed = seed_of(request.node.name.partition("[")[0], Edition.E2024)
 
-    def play(scenario: Scenario) -> None:
+    def run_scenario(scenario: Scenario) -> None:
         async def main() -> None:
             cluster = ShardCtrlerCluster(seed=seed)
             async with cluster:
@@ -25,4 +25,4 @@ def play(request: pytest.FixtureRequest) -> Callable[[Scenario], None]:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

@@ -17,7 +17,7 @@ from labs.harness.shard_ctrler_cluster import (
 )
 from labs.shardctrler import NSHARDS, Clerk, Config
 
-Play = Callable[[Callable[[ShardCtrlerCluster], Awaitable[None]]], None]
+RunScenario = Callable[[Callable[[ShardCtrlerCluster], Awaitable[None]]], None]
 
 CLERKS = 10
 MOVED_MAX = NSHARDS // 3 + 1
@@ -44,16 +44,16 @@ async def basic_leave_join(clerk: Clerk) -> list[Config]:
     return seen
 
 
-def test_basic_leave_join_5a(play: Play) -> None:
+def test_basic_leave_join_5a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         seen = await basic_leave_join(cluster.make_clerk())
 
         assert [config.num for config in seen] == [0, 1, 2, 3, 4], "a change makes one config"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_basic_historical_queries_5a(play: Play) -> None:
+def test_basic_historical_queries_5a(run_scenario: RunScenario) -> None:
     """Old configurations stay unchanged while each server is down in turn."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -66,10 +66,10 @@ def test_basic_historical_queries_5a(play: Play) -> None:
                 check_same(await clerk.query(config.num), config)
             await cluster.group.start_server(server)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_basic_move_5a(play: Play) -> None:
+def test_basic_move_5a(run_scenario: RunScenario) -> None:
     """Each shard is moved, and stays with its new group."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -91,7 +91,7 @@ def test_basic_move_5a(play: Play) -> None:
         await clerk.leave([503])
         await clerk.leave([504])
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def basic_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
@@ -111,14 +111,14 @@ async def basic_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
     return gids
 
 
-def test_basic_concurrent_leave_join_5a(play: Play) -> None:
+def test_basic_concurrent_leave_join_5a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await basic_concurrent_leave_join(cluster)
 
         config = await check(cluster.make_clerk(), gids)
         assert config.num == 3 * CLERKS, "each change makes exactly one config"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def join_five(clerk: Clerk) -> None:
@@ -126,7 +126,7 @@ async def join_five(clerk: Clerk) -> None:
         await clerk.join({gid: [f"{gid}a", f"{gid}b", f"{gid}b"]})
 
 
-def test_basic_minimal_transfer_5a(play: Play) -> None:
+def test_basic_minimal_transfer_5a(run_scenario: RunScenario) -> None:
     """When five groups join, no shard moves between the existing groups."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -139,10 +139,10 @@ def test_basic_minimal_transfer_5a(play: Play) -> None:
 
         check_stays(before, after, gids)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_basic_minimal_transfer_after_leave_5a(play: Play) -> None:
+def test_basic_minimal_transfer_after_leave_5a(run_scenario: RunScenario) -> None:
     """When five groups leave, the remaining groups keep their shards."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -157,7 +157,7 @@ def test_basic_minimal_transfer_after_leave_5a(play: Play) -> None:
 
         check_leaves(before, after, gids)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def check_leaves(before: Config, after: Config, staying: list[int]) -> None:
@@ -166,7 +166,7 @@ def check_leaves(before: Config, after: Config, staying: list[int]) -> None:
             assert after.shards[shard] == owner, f"shard {shard} left {owner} without need"
 
 
-def test_minimal_again_5a(play: Play) -> None:
+def test_minimal_again_5a(run_scenario: RunScenario) -> None:
     """At most four shards move when a third group joins, and when one of three leaves."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -185,7 +185,7 @@ def test_minimal_again_5a(play: Play) -> None:
         check_leaves(three, left, [2, 3])
         assert moved(three, left) <= MOVED_MAX
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def moved(before: Config, after: Config) -> int:
@@ -195,7 +195,7 @@ def moved(before: Config, after: Config) -> int:
 # TestMulti
 
 
-def test_multi_leave_join_5a(play: Play) -> None:
+def test_multi_leave_join_5a(run_scenario: RunScenario) -> None:
     """A call with several groups creates one configuration."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -214,7 +214,7 @@ def test_multi_leave_join_5a(play: Play) -> None:
         assert one.groups == {2: ("a", "b", "c")}
         await clerk.leave([2])
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def multi_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
@@ -232,7 +232,7 @@ async def multi_concurrent_leave_join(cluster: ShardCtrlerCluster) -> list[int]:
     return gids
 
 
-def test_multi_concurrent_leave_join_5a(play: Play) -> None:
+def test_multi_concurrent_leave_join_5a(run_scenario: RunScenario) -> None:
     """Ten concurrent clerks join three groups each, which gives more groups than shards."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -242,14 +242,14 @@ def test_multi_concurrent_leave_join_5a(play: Play) -> None:
         assert config.num == 2 * CLERKS, "each change makes exactly one config"
         assert all(config.groups[gid] == (f"{gid}a", f"{gid}b", f"{gid}c") for gid in gids)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def multi_join_five(clerk: Clerk) -> None:
     await clerk.join({gid: [f"{gid}a", f"{gid}b"] for gid in range(11, 16)})
 
 
-def test_multi_minimal_transfer_5a(play: Play) -> None:
+def test_multi_minimal_transfer_5a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await multi_concurrent_leave_join(cluster)
         clerk = cluster.make_clerk()
@@ -260,10 +260,10 @@ def test_multi_minimal_transfer_5a(play: Play) -> None:
 
         check_stays(before, after, gids)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_multi_minimal_transfer_after_leave_5a(play: Play) -> None:
+def test_multi_minimal_transfer_after_leave_5a(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardCtrlerCluster) -> None:
         gids = await multi_concurrent_leave_join(cluster)
         clerk = cluster.make_clerk()
@@ -275,10 +275,10 @@ def test_multi_minimal_transfer_after_leave_5a(play: Play) -> None:
 
         check_leaves(before, after, gids)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_multi_agree_config_5a(play: Play) -> None:
+def test_multi_agree_config_5a(run_scenario: RunScenario) -> None:
     """The next leader has computed the same configuration from the same commands."""
 
     async def scenario(cluster: ShardCtrlerCluster) -> None:
@@ -293,4 +293,4 @@ def test_multi_agree_config_5a(play: Play) -> None:
         check_same(before, after)
         check_config(after, gids)
 
-    play(scenario)
+    run_scenario(scenario)

@@ -7,14 +7,14 @@ import pytest
 from labs.harness.edition import TEST_SECONDS_MAX, Edition, run_lab, seed_of
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from labs.server.compaction import NEVER
-from tests.support.shard_groups_lab import Play, Scenario
+from tests.support.shard_groups_lab import RunScenario, Scenario
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> Play:
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     seed = seed_of(request.node.name.partition("[")[0], Edition.E2025)
 
-    def play(
+    def run_scenario(
         scenario: Scenario,
         *,
         reliable: bool = True,
@@ -35,4 +35,4 @@ def play(request: pytest.FixtureRequest) -> Play:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

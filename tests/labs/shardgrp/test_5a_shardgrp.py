@@ -8,14 +8,14 @@ import pytest
 from labs.harness.shard_groups_cluster import GROUPS, ShardGroupsCluster, Values
 from labs.shardcfg import FIRST_NUMBER, GID1, ShardConfig, key2shard
 from raft.types import GroupId
-from tests.support.shard_groups_lab import Play
+from tests.support.shard_groups_lab import RunScenario
 
 MAXRAFTSTATE = 10_000
 VALUE_BYTES = 1000
 SLACK_BYTES = 10_000
 
 
-def test_init_query_5a(play: Play) -> None:
+def test_init_query_5a(run_scenario: RunScenario) -> None:
     """The first configuration is stored and read back unchanged."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -28,11 +28,11 @@ def test_init_query_5a(play: Play) -> None:
         assert (found.num, found.shards[0]) == (FIRST_NUMBER, GID1)
         found.check([GID1])
 
-    play(scenario, with_group1=False)
+    run_scenario(scenario, with_group1=False)
 
 
 @pytest.mark.slow
-def test_static_one_shard_group_5a(play: Play) -> None:
+def test_static_one_shard_group_5a(run_scenario: RunScenario) -> None:
     """A clerk continues when the leader of the only group is shut down."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -44,7 +44,7 @@ def test_static_one_shard_group_5a(play: Play) -> None:
 
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def join_one(cluster: ShardGroupsCluster) -> GroupId:
@@ -58,7 +58,7 @@ async def join_one(cluster: ShardGroupsCluster) -> GroupId:
 
 
 @pytest.mark.slow
-def test_join_basic_5a(play: Play) -> None:
+def test_join_basic_5a(run_scenario: RunScenario) -> None:
     """A group joins, and takes over its shards."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -71,11 +71,11 @@ def test_join_basic_5a(play: Play) -> None:
         await cluster.check_shutdown_sharding(gid2, values)
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
-def test_delete_basic_5a(play: Play) -> None:
+def test_delete_basic_5a(run_scenario: RunScenario) -> None:
     """A group deletes the shards that have moved away."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -92,11 +92,11 @@ def test_delete_basic_5a(play: Play) -> None:
 
         assert size(GID1) + size(gid2) <= before + SLACK_BYTES
 
-    play(scenario, maxraftstate=MAXRAFTSTATE)
+    run_scenario(scenario, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.slow
-def test_join_leave_basic_5a(play: Play) -> None:
+def test_join_leave_basic_5a(run_scenario: RunScenario) -> None:
     """A group leaves, and rejoins with its stored state."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -117,7 +117,7 @@ def test_join_leave_basic_5a(play: Play) -> None:
         await values.check()
         await cluster.check_shutdown_sharding(gid2, values)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def new_gids(cluster: ShardGroupsCluster, count: int) -> list[GroupId]:
@@ -137,18 +137,18 @@ async def many_join_leave(cluster: ShardGroupsCluster) -> None:
 
 
 @pytest.mark.release
-def test_many_join_leave_reliable_5a(play: Play) -> None:
+def test_many_join_leave_reliable_5a(run_scenario: RunScenario) -> None:
     """Eight groups join and leave."""
-    play(many_join_leave)
+    run_scenario(many_join_leave)
 
 
 @pytest.mark.release
-def test_many_join_leave_unreliable_5a(play: Play) -> None:
-    play(many_join_leave, reliable=False)
+def test_many_join_leave_unreliable_5a(run_scenario: RunScenario) -> None:
+    run_scenario(many_join_leave, reliable=False)
 
 
 @pytest.mark.slow
-def test_shutdown_5a(play: Play) -> None:
+def test_shutdown_5a(run_scenario: RunScenario) -> None:
     """All groups restart, and remember which shards they own."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -165,10 +165,10 @@ def test_shutdown_5a(play: Play) -> None:
 
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_progress_shutdown_5a(play: Play) -> None:
+def test_progress_shutdown_5a(run_scenario: RunScenario) -> None:
     """Two groups that are down do not block the others."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -183,7 +183,7 @@ def test_progress_shutdown_5a(play: Play) -> None:
         async with asyncio.timeout(2.0):
             await values.check(keys, cluster.make_clerk())
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def keys_on(values: Values, config: ShardConfig, gids: Sequence[GroupId]) -> list[str]:
@@ -193,7 +193,7 @@ def keys_on(values: Values, config: ShardConfig, gids: Sequence[GroupId]) -> lis
 
 
 @pytest.mark.release
-def test_progress_join_5a(play: Play) -> None:
+def test_progress_join_5a(run_scenario: RunScenario) -> None:
     """Shards that do not move are served while other groups join and leave."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -241,7 +241,7 @@ def test_progress_join_5a(play: Play) -> None:
         assert changes > 0
         assert loop.time() - began <= 8.0
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 # Puts while shards move
@@ -263,20 +263,20 @@ async def putting(cluster: ShardGroupsCluster, clients: int) -> None:
 
 
 @pytest.mark.release
-def test_one_concurrent_clerk_reliable_5a(play: Play) -> None:
-    play(lambda cluster: putting(cluster, 1))
+def test_one_concurrent_clerk_reliable_5a(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: putting(cluster, 1))
 
 
 @pytest.mark.release
-def test_many_concurrent_clerk_reliable_5a(play: Play) -> None:
-    play(lambda cluster: putting(cluster, 10))
+def test_many_concurrent_clerk_reliable_5a(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: putting(cluster, 10))
 
 
 @pytest.mark.release
-def test_one_concurrent_clerk_unreliable_5a(play: Play) -> None:
-    play(lambda cluster: putting(cluster, 1), reliable=False)
+def test_one_concurrent_clerk_unreliable_5a(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: putting(cluster, 1), reliable=False)
 
 
 @pytest.mark.release
-def test_many_concurrent_clerk_unreliable_5a(play: Play) -> None:
-    play(lambda cluster: putting(cluster, 10), reliable=False)
+def test_many_concurrent_clerk_unreliable_5a(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: putting(cluster, 10), reliable=False)

@@ -7,7 +7,7 @@ import pytest
 
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from labs.shardcfg import GID1
-from tests.support.shard_groups_lab import Play
+from tests.support.shard_groups_lab import RunScenario
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ async def must_end(change: Awaitable[None]) -> None:
         await change
 
 
-def test_join_leave_5b(play: Play) -> None:
+def test_join_leave_5b(run_scenario: RunScenario) -> None:
     """A join and a leave wait for a group that is down, and end soon after it is back."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -55,10 +55,10 @@ def test_join_leave_5b(play: Play) -> None:
 
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_recover_ctrler_5b(play: Play) -> None:
+def test_recover_ctrler_5b(run_scenario: RunScenario) -> None:
     """Five times, a controller is partitioned during a change and the next one finishes it."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -67,4 +67,4 @@ def test_recover_ctrler_5b(play: Play) -> None:
         for _ in range(5):
             await cluster.partition_controller(values, reconnect=False)
 
-    play(scenario)
+    run_scenario(scenario)

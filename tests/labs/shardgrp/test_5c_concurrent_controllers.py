@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
-from tests.support.shard_groups_lab import Play
+from tests.support.shard_groups_lab import RunScenario
 
 pytestmark = pytest.mark.slow
 
@@ -41,15 +41,15 @@ async def compete(cluster: ShardGroupsCluster) -> None:
     await values.check()
 
 
-def test_concurrent_reliable_5c(play: Play) -> None:
-    play(compete)
+def test_concurrent_reliable_5c(run_scenario: RunScenario) -> None:
+    run_scenario(compete)
 
 
-def test_acquire_lock_concurrent_unreliable_5c(play: Play) -> None:
-    play(compete, reliable=False)
+def test_acquire_lock_concurrent_unreliable_5c(run_scenario: RunScenario) -> None:
+    run_scenario(compete, reliable=False)
 
 
-def test_partition_controller_join_5c(play: Play) -> None:
+def test_partition_controller_join_5c(run_scenario: RunScenario) -> None:
     """A controller that was partitioned during a join returns after another has finished it."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -74,7 +74,7 @@ def test_partition_controller_join_5c(play: Play) -> None:
         await asyncio.sleep(1)
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 async def rounds(cluster: ShardGroupsCluster, count: int) -> None:
@@ -101,20 +101,20 @@ async def with_clerks(cluster: ShardGroupsCluster, count: int) -> None:
 
 
 @pytest.mark.release
-def test_partition_recovery_reliable_no_clerk_5c(play: Play) -> None:
-    play(lambda cluster: without_clerks(cluster, ROUNDS_RELIABLE))
+def test_partition_recovery_reliable_no_clerk_5c(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: without_clerks(cluster, ROUNDS_RELIABLE))
 
 
 @pytest.mark.release
-def test_partition_recovery_unreliable_no_clerk_5c(play: Play) -> None:
-    play(lambda cluster: without_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)
+def test_partition_recovery_unreliable_no_clerk_5c(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: without_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)
 
 
 @pytest.mark.release
-def test_partition_recovery_reliable_clerks_5c(play: Play) -> None:
-    play(lambda cluster: with_clerks(cluster, ROUNDS_RELIABLE))
+def test_partition_recovery_reliable_clerks_5c(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: with_clerks(cluster, ROUNDS_RELIABLE))
 
 
 @pytest.mark.release
-def test_partition_recovery_unreliable_clerks_5c(play: Play) -> None:
-    play(lambda cluster: with_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)
+def test_partition_recovery_unreliable_clerks_5c(run_scenario: RunScenario) -> None:
+    run_scenario(lambda cluster: with_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)

@@ -9,7 +9,7 @@ from labs.shardgrp import Change, Deposed, GroupClerk
 from labs.shardkv1 import change_to
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from tests.support.shard_groups_lab import Play
+from tests.support.shard_groups_lab import RunScenario
 
 SHARD = ShardId(0)
 KEY = "k2"  # a key of that shard
@@ -37,7 +37,7 @@ async def served(cluster: ShardGroupsCluster, gid: GroupId) -> list[int]:
     return [shard for shard, record in enumerate(records) if record.phase.name == "SERVING"]
 
 
-def test_each_call_may_be_repeated(play: Play) -> None:
+def test_each_call_may_be_repeated(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardGroupsCluster) -> None:
         assert key2shard(KEY.encode()) == SHARD
         await cluster.spread_puts(cluster.make_clerk())
@@ -60,10 +60,10 @@ def test_each_call_may_be_repeated(play: Play) -> None:
 
         await cluster.join(cluster.controller.ctrler, gid)  # the rest of the same change
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_late_install_does_not_undo_what_was_written_since(play: Play) -> None:
+def test_a_late_install_does_not_undo_what_was_written_since(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardGroupsCluster) -> None:
         clerk = cluster.make_clerk()
         await cluster.spread_puts(clerk)
@@ -79,10 +79,10 @@ def test_a_late_install_does_not_undo_what_was_written_since(play: Play) -> None
 
         await clerk.check_get(KEY, "newer", 2)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_deposed_controller_is_told_so_by_every_call(play: Play) -> None:
+def test_a_deposed_controller_is_told_so_by_every_call(run_scenario: RunScenario) -> None:
     async def scenario(cluster: ShardGroupsCluster) -> None:
         ctrler = cluster.controller.ctrler
         values = await cluster.spread_puts(cluster.make_clerk())
@@ -104,11 +104,11 @@ def test_a_deposed_controller_is_told_so_by_every_call(play: Play) -> None:
 
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
-def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
+def test_of_two_controllers_one_makes_a_configuration(run_scenario: RunScenario) -> None:
     """The loser does nothing, and both then see the winner's configuration."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -126,12 +126,14 @@ def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
         assert await served(cluster, gid3) == []
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True], ids=["to another group", "to the same group"])
-def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bool) -> None:
+def test_shards_wait_where_they_are_while_there_is_no_group(
+    run_scenario: RunScenario, back: bool
+) -> None:
     """The last group may leave, and the next group to join receives its data."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -149,11 +151,11 @@ def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bo
         await values.check()
         assert len(await served(cluster, gid)) == 12
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
-def test_a_new_group_may_come_under_the_gid_of_one_that_went(play: Play) -> None:
+def test_a_new_group_may_come_under_the_gid_of_one_that_went(run_scenario: RunScenario) -> None:
     """The new group catches up without the history of the earlier group with that GID."""
 
     async def scenario(cluster: ShardGroupsCluster) -> None:
@@ -166,4 +168,4 @@ def test_a_new_group_may_come_under_the_gid_of_one_that_went(play: Play) -> None
             assert await cluster.leave_groups(ctrler, [gid])
         await values.check()
 
-    play(scenario)
+    run_scenario(scenario)

@@ -7,14 +7,16 @@ import pytest
 from labs.harness.edition import TEST_SECONDS_MAX, Edition, run_lab, seed_of
 from labs.harness.shard_kv_cluster import ShardKVCluster
 from labs.server.compaction import NEVER
-from tests.support.shard_lab import Play, Scenario
+from tests.support.shard_lab import RunScenario, Scenario
 
 
 @pytest.fixture
-def play(request: pytest.FixtureRequest) -> Play:
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     seed = seed_of(request.node.name.partition("[")[0], Edition.E2024)
 
-    def play(scenario: Scenario, *, reliable: bool = True, maxraftstate: int = NEVER) -> None:
+    def run_scenario(
+        scenario: Scenario, *, reliable: bool = True, maxraftstate: int = NEVER
+    ) -> None:
         async def main() -> None:
             cluster = ShardKVCluster(seed=seed, reliable=reliable, maxraftstate=maxraftstate)
             async with cluster:
@@ -25,4 +27,4 @@ def play(request: pytest.FixtureRequest) -> Play:
 
         run_lab(main(), seed=seed, test=request.node.nodeid)
 
-    return play
+    return run_scenario

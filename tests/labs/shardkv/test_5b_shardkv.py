@@ -20,7 +20,7 @@ from labs.shardctrler import NSHARDS, Config
 from labs.shardkv import key2shard
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from tests.support.shard_lab import Play
+from tests.support.shard_lab import RunScenario
 
 pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
 
@@ -104,7 +104,7 @@ async def halves(cluster: ShardKVCluster) -> None:
         await asyncio.sleep(0.01)
 
 
-def test_static_shards_5a(play: Play) -> None:
+def test_static_shards_5a(run_scenario: RunScenario) -> None:
     """With one of two groups down exactly half the keys are served."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -120,10 +120,10 @@ def test_static_shards_5a(play: Play) -> None:
         await cluster.groups[1].start()
         await model.check_all()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_rejection_5a(play: Play) -> None:
+def test_rejection_5a(run_scenario: RunScenario) -> None:
     """A group rejects requests for shards that it does not own, whatever the client believes."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -141,13 +141,13 @@ def test_rejection_5a(play: Play) -> None:
         assert await count_gets(cluster, model, other) == 5
         other.group.shutdown()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 # Movement
 
 
-def test_join_leave_5b(play: Play) -> None:
+def test_join_leave_5b(run_scenario: RunScenario) -> None:
     """Data moves in both directions, and is then served without its previous group."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -166,10 +166,10 @@ def test_join_leave_5b(play: Play) -> None:
         cluster.groups[0].shutdown()
         await model.check_all()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_snapshot_5b(play: Play) -> None:
+def test_snapshot_5b(run_scenario: RunScenario) -> None:
     """The configuration, shards and sessions are all restored from snapshots."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -195,10 +195,10 @@ def test_snapshot_5b(play: Play) -> None:
         await restart(cluster, (0, 1, 2))
         await model.check_all()
 
-    play(scenario, maxraftstate=1000)
+    run_scenario(scenario, maxraftstate=1000)
 
 
-def test_miss_change_5b(play: Play) -> None:
+def test_miss_change_5b(run_scenario: RunScenario) -> None:
     """Servers catch up on configuration changes that they missed while down."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -230,10 +230,10 @@ def test_miss_change_5b(play: Play) -> None:
             await group.start_server(1)
         await model.check_all()
 
-    play(scenario, maxraftstate=1000)
+    run_scenario(scenario, maxraftstate=1000)
 
 
-def test_concurrent1_5b(play: Play) -> None:
+def test_concurrent1_5b(run_scenario: RunScenario) -> None:
     """Clients append while shards move and whole groups crash."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -266,10 +266,10 @@ def test_concurrent1_5b(play: Play) -> None:
         await appenders.stop()
         await model.check_all()
 
-    play(scenario, maxraftstate=100)
+    run_scenario(scenario, maxraftstate=100)
 
 
-def test_concurrent2_5b(play: Play) -> None:
+def test_concurrent2_5b(run_scenario: RunScenario) -> None:
     """The sources of shards are still found after a restart that replays the whole log."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -299,10 +299,10 @@ def test_concurrent2_5b(play: Play) -> None:
         await appenders.stop()
         await model.check_all()
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_concurrent3_5b(play: Play) -> None:
+def test_concurrent3_5b(run_scenario: RunScenario) -> None:
     """For twelve seconds, shards move and all groups crash at once."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -332,10 +332,10 @@ def test_concurrent3_5b(play: Play) -> None:
         await appenders.stop()
         await model.check_all()
 
-    play(scenario, maxraftstate=300)
+    run_scenario(scenario, maxraftstate=300)
 
 
-def test_unreliable1_5b(play: Play) -> None:
+def test_unreliable1_5b(run_scenario: RunScenario) -> None:
     """Shards move on a network that loses one message in ten."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -353,7 +353,7 @@ def test_unreliable1_5b(play: Play) -> None:
         await model.check_all()
         await model.check_all()
 
-    play(scenario, reliable=False, maxraftstate=100)
+    run_scenario(scenario, reliable=False, maxraftstate=100)
 
 
 async def moves(cluster: ShardKVCluster) -> None:
@@ -372,7 +372,7 @@ async def moves(cluster: ShardKVCluster) -> None:
     await asyncio.sleep(2)
 
 
-def test_unreliable2_5b(play: Play) -> None:
+def test_unreliable2_5b(run_scenario: RunScenario) -> None:
     """A retried append is applied once, whether it goes to the same group or another."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -387,10 +387,10 @@ def test_unreliable2_5b(play: Play) -> None:
         await appenders.stop()
         await model.check_all()
 
-    play(scenario, reliable=False, maxraftstate=100)
+    run_scenario(scenario, reliable=False, maxraftstate=100)
 
 
-def test_unreliable3_5b(play: Play) -> None:
+def test_unreliable3_5b(run_scenario: RunScenario) -> None:
     """Gets, puts and appends of ten clients are linearizable while shards move."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -421,13 +421,13 @@ def test_unreliable3_5b(play: Play) -> None:
 
         check_history(recorder.calls, Edition.E2024)
 
-    play(scenario, reliable=False, maxraftstate=100)
+    run_scenario(scenario, reliable=False, maxraftstate=100)
 
 
 # Challenges
 
 
-def test_challenge1_delete(play: Play) -> None:
+def test_challenge1_delete(run_scenario: RunScenario) -> None:
     """Every replica deletes the shards that it handed off, which bounds the nine servers' total."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -461,10 +461,10 @@ def test_challenge1_delete(play: Play) -> None:
         assert cluster.stored_bytes() <= STATE_BYTES_MAX
         await model.check_all()
 
-    play(scenario, maxraftstate=1)
+    run_scenario(scenario, maxraftstate=1)
 
 
-def test_challenge2_unaffected(play: Play) -> None:
+def test_challenge2_unaffected(run_scenario: RunScenario) -> None:
     """Shards that do not move are served while other shards cannot arrive."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -486,10 +486,10 @@ def test_challenge2_unaffected(play: Play) -> None:
 
         await put_and_check(model, owned, "-1")
 
-    play(scenario, reliable=False, maxraftstate=100)
+    run_scenario(scenario, reliable=False, maxraftstate=100)
 
 
-def test_challenge2_partial(play: Play) -> None:
+def test_challenge2_partial(run_scenario: RunScenario) -> None:
     """A shard that has arrived is served, although others of the same change never arrive."""
 
     async def scenario(cluster: ShardKVCluster) -> None:
@@ -506,7 +506,7 @@ def test_challenge2_partial(play: Play) -> None:
 
         await put_and_check(model, owned, "-2")
 
-    play(scenario, reliable=False, maxraftstate=100)
+    run_scenario(scenario, reliable=False, maxraftstate=100)
 
 
 async def until_moved(cluster: ShardKVCluster, config: Config) -> None:

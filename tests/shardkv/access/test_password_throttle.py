@@ -83,11 +83,11 @@ class Server:
         await clerk.close()
 
 
-Play = Callable[[Callable[[Server], Awaitable[None]]], None]
+RunScenario = Callable[[Callable[[Server], Awaitable[None]]], None]
 
 
 @pytest.fixture(params=["node", "gateway"])
-def play(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Play:
+def run_scenario(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> RunScenario:
     monkeypatch.setattr("shardkv.access.tokens.derive_credential", quick_hash)
 
     async def main(scenario: Callable[[Server], Awaitable[None]]) -> None:
@@ -99,17 +99,19 @@ def play(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Pla
 
 
 @pytest.mark.parametrize("stale", [[OLD], ["short"], [OLD, NEXT, "short"]])
-def test_repeating_wrong_passwords_locks_nobody_out(play: Play, stale: list[str]) -> None:
+def test_repeating_wrong_passwords_locks_nobody_out(
+    run_scenario: RunScenario, stale: list[str]
+) -> None:
     async def scenario(server: Server) -> None:
         for _ in range(5 * GUESSES_MAX):
             results = await asyncio.gather(*map(server.login, [*stale, *stale, NEW]))
             assert results == ["InvalidCredentials"] * 2 * len(stale) + ["ok"]
         assert server.hashes == len({*stale, NEW} - {"short"})
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_password_change_applies_to_remembered_passwords(play: Play) -> None:
+def test_a_password_change_applies_to_remembered_passwords(run_scenario: RunScenario) -> None:
     async def scenario(server: Server) -> None:
         assert [await server.login(NEW), await server.login(NEXT)] == ["ok", "InvalidCredentials"]
         server.set_password(NEXT)
@@ -120,10 +122,10 @@ def test_a_password_change_applies_to_remembered_passwords(play: Play) -> None:
                 "ok",
             ]
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_correct_logins_do_not_earn_more_guesses(play: Play) -> None:
+def test_correct_logins_do_not_earn_more_guesses(run_scenario: RunScenario) -> None:
     async def scenario(server: Server) -> None:
         results = []
         for number in range(3 * GUESSES_MAX):
@@ -132,10 +134,10 @@ def test_correct_logins_do_not_earn_more_guesses(play: Play) -> None:
         assert results.count("InvalidCredentials") == GUESSES_MAX
         assert {await server.login(each) for each in (NEW, f"{OLD} 0")} == {"TooManyLogins"}
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_a_full_queue_does_not_make_guesses_free(play: Play) -> None:
+def test_a_full_queue_does_not_make_guesses_free(run_scenario: RunScenario) -> None:
     async def scenario(server: Server) -> None:
         assert await server.login(NEW) == "ok"
         flood = [server.login(OLD, f"user{number}") for number in range(WAITING_MAX + 1)]
@@ -143,11 +145,11 @@ def test_a_full_queue_does_not_make_guesses_free(play: Play) -> None:
         results = await asyncio.gather(*flood, *guesses, server.login(NEW))
         assert results[len(flood) :] == ["Overloaded"] * GUESSES_MAX + ["TooManyLogins"]
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_flood_of_names_neither_grows_memory_nor_lifts_the_throttle(
-    play: Play, monkeypatch: pytest.MonkeyPatch
+    run_scenario: RunScenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for limit in ("SOURCES_MAX", "COUNTED_MAX", "CACHED_MAX"):
         monkeypatch.setattr(passwords, limit, 8)
@@ -161,10 +163,10 @@ def test_a_flood_of_names_neither_grows_memory_nor_lifts_the_throttle(
         checker = server.checker
         assert len(checker._guesses) == len(checker._counted) == len(checker._unconfirmed) == 8
 
-    play(scenario)
+    run_scenario(scenario)
 
 
-def test_no_password_is_retained_in_plain_text(play: Play) -> None:
+def test_no_password_is_retained_in_plain_text(run_scenario: RunScenario) -> None:
     async def scenario(server: Server) -> None:
         for password, name in ((NEW, "ops"), (OLD, "ops"), ("ops", NEXT)):
             await server.login(password, name)
@@ -172,4 +174,4 @@ def test_no_password_is_retained_in_plain_text(play: Play) -> None:
         assert "10.0.0.7" in retained
         assert not [password for password in (OLD, NEW, NEXT) if password in retained]
 
-    play(scenario)
+    run_scenario(scenario)

@@ -24,7 +24,7 @@ from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
-from tests.support.healing_cluster import play
+from tests.support.healing_cluster import run_scenario
 
 G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)
 
@@ -87,7 +87,7 @@ def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]
         assert (predicted.number, predicted.shards) == (actual.number, actual.shards)
         assert {to for _, to in shard_moves(before.config, actual)} == set(gids)
 
-    play(scenario, "preview", nodes=3, groups=5, replicas=3, nshards=15)
+    run_scenario(scenario, "preview", nodes=3, groups=5, replicas=3, nshards=15)
 
 
 def test_repeating_a_completed_join_or_leave_is_a_no_op(controller: Controller) -> None:

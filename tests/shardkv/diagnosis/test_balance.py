@@ -24,7 +24,7 @@ from shardkv.healing.balance_report import balance_report, rebalancing_state
 from shardkv.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView
 from shardkv.protocol.admin import BALANCE, BalanceReport, HealthReport, Peak
 from simulator.cluster import SimCluster
-from tests.support.healing_cluster import controller, play
+from tests.support.healing_cluster import controller, run_scenario
 from tests.support.http import SimFront, series
 from tests.support.planner_views import POLICY, cluster, group, node
 
@@ -153,7 +153,7 @@ def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: P
                 else:
                     assert not any("balanc" in name for name in metrics)
 
-    play(scenario, "balance", nodes=4, groups=1, replicas=3, nshards=4)
+    run_scenario(scenario, "balance", nodes=4, groups=1, replicas=3, nshards=4)
 
 
 def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -> None:
@@ -169,4 +169,4 @@ def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -
             assert json.loads((await fronts[0].http.get("/cluster")).body)["balance"] is None
             assert clock() - began < 0.2
 
-    play(scenario, "older", nodes=3, groups=1, replicas=3, nshards=4)
+    run_scenario(scenario, "older", nodes=3, groups=1, replicas=3, nshards=4)

@@ -94,7 +94,7 @@ class World:
         return [(each["at"], each["text"]) for each in self.noticing[name].events.after(0)]
 
 
-def play(scenario: Callable[[World], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[World], Awaitable[None]]) -> None:
     async def main() -> None:
         world = World()
         await scenario(world)
@@ -128,7 +128,7 @@ def test_every_node_records_node_failure_without_extra_rpcs() -> None:
         ]
         assert world.told("n2") == world.told("n1")
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_disk_events_are_not_repeated_after_leader_change() -> None:
@@ -151,7 +151,7 @@ def test_disk_events_are_not_repeated_after_leader_change() -> None:
         ]
         assert sorted(world.told("n2")) == sorted(world.told("n1"))
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_leader_loss_and_voter_changes_are_recorded() -> None:

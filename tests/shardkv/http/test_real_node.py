@@ -104,11 +104,11 @@ def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
                 suppress_health_check=list(HealthCheck),
             )
             @given(case=operation.as_strategy(generation_mode=mode))
-            def play(case: Any) -> None:
+            def check_case(case: Any) -> None:
                 answer = case.call_and_validate(timeout=40, excluded_checks=OURS)
                 assert answer.status_code not in (500, 501, 502), answer.text
 
-            play()
+            check_case()
     status, _ = ask(port(cluster), "GET", "/livez")
     assert status == 200
 

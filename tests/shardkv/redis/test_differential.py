@@ -314,7 +314,7 @@ def test_random_commands_match_real_redis(
     if is_segmented:
         use_tiny_segments(monkeypatch, inline_bytes=0)
 
-    async def play() -> None:
+    async def compare_all() -> None:
         done: set[str] = set()
         async with aclosing(compared_servers(tmp_path, 1, 30)) as scenarios:
             async for scenario in scenarios:
@@ -323,7 +323,7 @@ def test_random_commands_match_real_redis(
                 done |= {asked.words[0] for asked in scenario if not is_error(asked.real)}
         assert len(done) > 130, "most commands did more than refuse"
 
-    asyncio.run(play())
+    asyncio.run(compare_all())
 
 
 async def main(seed: int, rounds: int) -> None:

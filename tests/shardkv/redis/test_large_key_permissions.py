@@ -70,7 +70,7 @@ class Users:
         return client
 
 
-def play(scenario: Callable[[Users], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[Users], Awaitable[None]]) -> None:
     async def main(cluster: AuthorizedCluster) -> None:
         users = Users(cluster)
         await users.gateway.accounts.check_cluster()
@@ -108,7 +108,7 @@ def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
             assert not await leaked(users.ops), command
         assert not await stored(users.ops)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("key", ["web/{tag}", "{web/7}k", "web/a}b", "web/{a", "web/}/list/"])
@@ -120,7 +120,7 @@ def test_permission_on_a_key_with_braces_covers_its_segments(key: str) -> None:
         assert await writer.ask(f"DEL {key}") == 1
         assert not await leaked(users.ops)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
@@ -134,7 +134,7 @@ def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
         for command in ("HGETALL web/k", f"HSETNX web/k {MEMBERS[0]} v", "LPUSH web/k x"):
             assert (await client.ask(command)).startswith("NOPERM"), command
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_rejected_commit_leaves_no_staged_segments() -> None:
@@ -148,7 +148,7 @@ def test_a_rejected_commit_leaves_no_staged_segments() -> None:
         assert reply.startswith("NOPERM")
         assert not await leaked(users.ops)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
@@ -164,7 +164,7 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
         assert await (await users.client(OPS)).ask("DEL web/k web/none") == 1
         assert await users.ops.get("other/kept") == b"1"
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.smoke("delete", "modify")
@@ -193,7 +193,7 @@ def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
         assert not await leaked(users.ops)
         assert await members(ops, "set", "other/k") == MEMBERS
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
@@ -209,7 +209,7 @@ def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
         assert not await leaked(users.ops)
 
     monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
@@ -222,7 +222,7 @@ def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
         assert await client.ask("FLUSHDB") == "OK"
         assert not await leaked(users.ops)
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_user_without_sweep_permission_does_not_block_segment_gc(
@@ -241,4 +241,4 @@ def test_user_without_sweep_permission_does_not_block_segment_gc(
         assert not await leaked(users.ops)
 
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
-    play(scenario)
+    run_scenario(scenario)

@@ -82,9 +82,11 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(40), 2))
-@pytest.mark.parametrize("play", [within_groups, over_groups], ids=["one group", "several"])
-def test_replicas_agree_with_cold_and_warm_caches(play: Callable[[int], World], seed: int) -> None:
-    for gid, group in play(seed).groups.items():
+@pytest.mark.parametrize("run_model", [within_groups, over_groups], ids=["one group", "several"])
+def test_replicas_agree_with_cold_and_warm_caches(
+    run_model: Callable[[int], World], seed: int
+) -> None:
+    for gid, group in run_model(seed).groups.items():
         steady = applied(gid, group.log, is_fresh=False)
 
         assert applied(gid, group.log, is_fresh=True) == steady

@@ -65,7 +65,7 @@ def replayed(gid: GroupId, log: Log) -> tuple[int, str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "play"),
+    ("version", "run_model"),
     [
         pytest.param(FIRST, lambda seed: moved(f"older {seed}"), id="the first: writes, and moves"),
         pytest.param(SECOND, transacted, id="the second: transactions of one group, too"),
@@ -73,12 +73,12 @@ def replayed(gid: GroupId, log: Log) -> tuple[int, str]:
     ],
 )
 def test_an_older_replica_has_the_same_rows_and_gives_the_same_answers(
-    version: str, play: Callable[[int], World], tmp_path: Path
+    version: str, run_model: Callable[[int], World], tmp_path: Path
 ) -> None:
     logs = [
         (gid, [[encode(command) for command in commands] for commands in group.log])
         for seed in range(3)
-        for gid, group in play(seed).groups.items()
+        for gid, group in run_model(seed).groups.items()
     ]
     version_of(version, tmp_path)
 

@@ -70,7 +70,7 @@ class Store:
         assert self.lives.next_check <= min(filed, default=NEVER)
 
 
-def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
+def run_seed(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
     """Run many random operations on five keys, and return the number of expiries."""
     store, ended = Store(seed, make), 0
     for _ in range(3_000):
@@ -101,7 +101,7 @@ def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
 
 @pytest.mark.parametrize("seed", some(range(20)))
 def test_keys_expire_exactly_when_due(seed: int) -> None:
-    assert play(seed) > 100
+    assert run_seed(seed) > 100
 
 
 @pytest.mark.parametrize("size", [1, 30])
@@ -109,7 +109,7 @@ def test_keys_expire_when_due_with_a_small_read_budget(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lifetimes, "GARBAGE_BYTES_MAX", size)
-    assert play(size) > 100
+    assert run_seed(size) > 100
 
     store = Store(0)
     for number in range(100):
@@ -180,7 +180,7 @@ class LeavesItsPlace(TtlTable):
 def test_model_detects_injected_bugs(mistake: Callable[[bytes, bytes], TtlTable]) -> None:
     with pytest.raises((AssertionError, KeyError)):
         for seed in range(5):
-            play(seed, mistake)
+            run_seed(seed, mistake)
 
 
 def test_expiry_of_a_locked_key_is_retried_later() -> None:

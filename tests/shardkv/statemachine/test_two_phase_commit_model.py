@@ -49,7 +49,7 @@ from tests.support.migration_model import (
     Model,
     Proposal,
     Session,
-    play,
+    run_random_events,
     seen_in,
 )
 from tests.support.seeds import some
@@ -429,7 +429,7 @@ def run(seed: int, events: int = 2500) -> Bank:
         bank.restart: 3,
         bank.clean: 3,
     }
-    return play(bank, happenings, events)
+    return run_random_events(bank, happenings, events)
 
 
 SEEN = (

@@ -50,7 +50,9 @@ class Days(Scrubber):
         return Comparison(group=Group(gid, UUID, "n1", NODES), index=7, digests=held)
 
 
-def play(scenario: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None = None) -> None:
+def run_scenario(
+    scenario: Callable[[Days], Coroutine[Any, Any, None]], days: Days | None = None
+) -> None:
     async def main() -> None:
         inspector = days or Days()
         inspector.start()
@@ -79,7 +81,7 @@ def test_each_shard_is_compared_once_a_day_and_never_all_at_once() -> None:
         assert inspector.compared == sum(map(len, inspector.looked.values()))
         assert not inspector.warnings and not inspector.found
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +106,7 @@ def test_divergence_is_rechecked_until_repaired(shard: int, named: str) -> None:
         assert not inspector.warnings
         assert inspector.found == 1
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
@@ -133,7 +135,7 @@ def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
         await asyncio.sleep(1.2 * ROUND_SECONDS)
         assert len(inspector.warnings) == 2
 
-    play(scenario, Days(heal=False))
+    run_scenario(scenario, Days(heal=False))
 
 
 def test_divergent_replica_is_notified_with_retries(
@@ -156,4 +158,4 @@ def test_divergent_replica_is_notified_with_retries(
         first, *_, last = inspector.looked[1, (9,)]
         assert last - first < 2 * RECHECK_SECONDS
 
-    play(scenario)
+    run_scenario(scenario)

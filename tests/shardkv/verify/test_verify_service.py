@@ -78,7 +78,7 @@ class Replica:
 Scenario = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
 
 
-def play(scenario: Scenario, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
+def run_scenario(scenario: Scenario, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
     """Run a scenario, and return the groups whose data was deleted."""
     retired: list[GroupId] = []
 
@@ -125,7 +125,7 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,7 +155,7 @@ def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.Monke
         await verify.close()
         assert states[0].closed and not replica.waiting
 
-    play(scenario)
+    run_scenario(scenario)
 
 
 def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,7 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
         await asyncio.sleep(10 * service.DROP_SECONDS)
         assert [one[:3] for one in asked] == [({"n1": "n1:1", "n2": "n2:1"}, 0, UUID)] * 3
 
-    assert play(scenario) == [CONTROLLER]
+    assert run_scenario(scenario) == [CONTROLLER]
 
 
 def test_missing_or_stopped_replica_refuses_verification() -> None:
@@ -220,4 +220,4 @@ def test_missing_or_stopped_replica_refuses_verification() -> None:
                 await call
             assert stopped.value.code == "FAILED_PRECONDITION"
 
-    play(scenario)
+    run_scenario(scenario)

@@ -203,11 +203,11 @@ def clean(monkeypatch: pytest.MonkeyPatch) -> Clean:
 
 
 def run_with_client(tmp_path: Path, scenario: Callable[[Clerk], Awaitable[None]]) -> None:
-    async def play() -> None:
+    async def main() -> None:
         async with open_store(tmp_path / "store") as kv:
             await scenario(kv)
 
-    asyncio.run(play())
+    asyncio.run(main())
 
 
 async def put(kv: Clerk, key: str, data: bytes) -> None:

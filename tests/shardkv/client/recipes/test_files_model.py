@@ -134,7 +134,7 @@ class World:
             return
         assert found == (whole[begin:] if size < 0 else whole[begin : begin + size])
 
-    async def play(self) -> None:
+    async def run_workload(self) -> None:
         cleaner = FileGarbageCollector(self.keys.server(), self.clerk)
         reading = []
         for _ in range(40):
@@ -212,7 +212,7 @@ def test_files_stay_complete_and_leak_no_chunks_under_faults(
 
         async def main(seed: int = seed, worlds: list[World] = worlds) -> None:
             worlds.append(World(seed, failure_rate=(0.0, 0.02, 0.1)[seed % 3]))
-            await worlds[0].play()
+            await worlds[0].run_workload()
 
         run(main(), seed=seed)
         written, seen = written + worlds[0].written, seen + worlds[0].seen

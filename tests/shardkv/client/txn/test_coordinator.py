@@ -401,7 +401,7 @@ class Client:
             task.cancel()
 
 
-async def play(seed: int) -> Counter[str]:
+async def run_seed(seed: int) -> Counter[str]:
     world = World(seed)
     rng = world.rng
     looker = Client(world, 99)
@@ -444,7 +444,7 @@ def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) ->
     saw: Counter[str] = Counter()
     for seed in seeds:
         try:
-            saw += run(play(seed))
+            saw += run(run_seed(seed))
         except BaseException as error:
             error.add_note(f"seed {seed}")
             raise

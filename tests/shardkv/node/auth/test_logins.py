@@ -61,8 +61,8 @@ class Endpoint:
             return type(error).__name__
 
 
-def scenario(play: Callable[[], Awaitable[None]]) -> None:
-    run(play())
+def scenario(main: Callable[[], Awaitable[None]]) -> None:
+    run(main())
 
 
 @pytest.fixture(autouse=True)
@@ -77,18 +77,18 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         assert await endpoint.ask(f"\ufeff{PASSWORD}\r") == "ops"
         assert await endpoint.ask(f"\ufeff{WRONG}\r") == "InvalidCredentials"
         header = f"Bearer \ufeff{RIGHT.token}".encode()
         assert (await endpoint.logins.authenticate([header], HERE)).name == "ops"
 
-    scenario(play)
+    scenario(main)
 
 
 def test_password_is_hashed_once_and_cached() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         assert await asyncio.gather(*[endpoint.ask() for _ in range(100)]) == ["ops"] * 100
         assert await endpoint.ask() == "ops"
@@ -97,11 +97,11 @@ def test_password_is_hashed_once_and_cached() -> None:
         endpoint.authenticator.replace(UserIndex(2, TABLE))  # without that password
         assert await endpoint.ask() == "InvalidCredentials"
 
-    scenario(play)
+    scenario(main)
 
 
 def test_password_guesses_are_throttled_per_source() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         assert await endpoint.ask() == "ops"
         for number in range(GUESSES_MAX):
@@ -120,11 +120,11 @@ def test_password_guesses_are_throttled_per_source() -> None:
             "TooManyLogins",
         ]
 
-    scenario(play)
+    scenario(main)
 
 
 def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         guesses = [endpoint.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
         outcomes = await asyncio.gather(*guesses)
@@ -132,35 +132,35 @@ def test_concurrent_guesses_do_not_bypass_the_throttle() -> None:
             WAITING_MAX - GUESSES_MAX
         )
 
-    scenario(play)
+    scenario(main)
 
 
 def test_login_queue_is_bounded_under_a_flood() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         flood = [endpoint.ask(WRONG, f"10.0.1.{number}", f"user{number}") for number in range(100)]
         outcomes = await asyncio.gather(*flood)
         assert outcomes.count("Overloaded") == 100 - WAITING_MAX - 1
 
-    scenario(play)
+    scenario(main)
 
 
 def test_ipv6_addresses_in_one_prefix_share_a_throttle() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         for number in range(GUESSES_MAX):
             await endpoint.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
         assert await endpoint.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
         assert await endpoint.ask(WRONG, "2001:db8:1:3::1") == "InvalidCredentials"
 
-    scenario(play)
+    scenario(main)
 
 
 def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
     def basic(text: str) -> list[bytes]:
         return [b"Basic " + b64encode(text.encode())]
 
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         token = secret("ops").token
         for shown in (
@@ -178,15 +178,15 @@ def test_basic_and_bearer_authorization_headers_are_accepted() -> None:
         with pytest.raises(InvalidArgument):
             await endpoint.logins.authenticate(basic(f"ops:{PASSWORD}") * 2, HERE)
 
-    scenario(play)
+    scenario(main)
 
 
 def test_open_cluster_hashes_no_passwords() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint(UserIndex(0, OPEN))
         assert (await endpoint.ask(WRONG), endpoint.computed) == ("anybody", 0)
 
-    scenario(play)
+    scenario(main)
 
 
 def test_throttle_error_includes_retry_delay() -> None:
@@ -200,7 +200,7 @@ def header(password: str = PASSWORD) -> list[bytes]:
 
 
 def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         for address in (HERE, THERE):
             assert (await endpoint.logins.authenticate(header(), address)).name == "ops"
@@ -212,12 +212,12 @@ def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
             await endpoint.logins.authenticate(header(), HERE)
         assert (await endpoint.logins.authenticate(header(), THERE)).name == "ops"
 
-    scenario(play)
+    scenario(main)
 
 
 @pytest.mark.parametrize("shown", [header(), [f"Bearer {secret('ops').token}".encode()]])
 def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) -> None:
-    async def play() -> None:
+    async def main() -> None:
         endpoint = Endpoint()
         assert (await endpoint.logins.authenticate(shown, HERE)).is_operator
 
@@ -229,4 +229,4 @@ def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) ->
         with pytest.raises(InvalidCredentials):
             await endpoint.logins.authenticate(shown, HERE)
 
-    scenario(play)
+    scenario(main)
