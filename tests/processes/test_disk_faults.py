@@ -15,9 +15,9 @@ import pytest
 
 from tests.support.disk_faults import (
     Disk,
-    disk_of_its_own,
-    end_all,
+    dedicated_disk,
     strace_works,
+    wait_for_exits,
 )
 from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
@@ -121,7 +121,7 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
             for _ in range(3):
                 await load.wait_for_operations(150)
                 disk.cut_power()
-                await asyncio.to_thread(end_all, cluster)
+                await asyncio.to_thread(wait_for_exits, cluster)
                 cluster.up.send_signal(signal.SIGTERM)
                 cluster.up.wait(10)
                 disk.unmount()
@@ -132,7 +132,7 @@ def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> No
             await load.finish()
 
     with (
-        disk_of_its_own(tmp_path) as disk,
+        dedicated_disk(tmp_path) as disk,
         running(tmp_path, data=disk.path / "data") as cluster,
     ):
         run(scenario(cluster, disk))

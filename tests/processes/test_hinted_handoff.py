@@ -19,7 +19,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
 from tests.support import proxied_cluster
-from tests.support.hinted_nodes import KEEPS, kept_keys
+from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, Seen, run, running, wait_for
 from tests.support.proxy import Links
 
@@ -76,13 +76,13 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
             for name in ("both", "stays", "two"):
                 await write_until_acknowledged(two, f"cart/{n}/{name}", f"two {n}")
         assert await one.get("cart/0/both", consistency="one") == b"one 0"
-        assert (await asyncio.to_thread(kept_keys, cluster))["n1"] == 4 * rounds
+        assert (await asyncio.to_thread(hinted_key_counts, cluster))["n1"] == 4 * rounds
 
         for links in (peers, clients):
             links.reconnect()
         await asyncio.to_thread(
             wait_for,
-            lambda: kept_keys(cluster) == dict.fromkeys(nodes, 0),
+            lambda: hinted_key_counts(cluster) == dict.fromkeys(nodes, 0),
             "all handed over",
             90,
             pause=0.5,
@@ -104,7 +104,7 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
         async with AsyncExitStack() as stack:
             await scenario(cluster, stack)
 
-    with running(tmp_path, settings=KEEPS) as cluster:
+    with running(tmp_path, settings=HINTED_SETTINGS) as cluster:
         run(whole(cluster), 400)
 
 
@@ -126,7 +126,7 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
 
 
 def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=4, settings=KEEPS) as cluster:
+    with running(tmp_path, nodes=4, settings=HINTED_SETTINGS) as cluster:
         groups = json.loads(cluster.cli("status", "--json").out)["groups"]
         keeper, *others = sorted(groups[1]["voters"])
         at = {"SHARDKV_ENDPOINTS": cluster.nodes[keeper].client}
@@ -137,7 +137,7 @@ def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: P
         assert put.out.decode() == f"kept on {keeper}\n", put
         cluster.kill(keeper)
         cluster.restart(keeper)
-        wait_for(lambda: kept_keys(cluster).get(keeper) == 1, "it still keeps the write")
+        wait_for(lambda: hinted_key_counts(cluster).get(keeper) == 1, "it still keeps the write")
         assert (
             f"{keeper} holds undelivered hinted writes to 1 key"
             in cluster.cli("status").out.decode()
@@ -165,7 +165,7 @@ def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: P
         )
 
         cluster.restart(keeper)
-        wait_for(lambda: keeper in kept_keys(cluster), "it runs")
+        wait_for(lambda: keeper in hinted_key_counts(cluster), "it runs")
         assert cluster.cli("ctl", "drain", keeper).status == 0
         cluster.kill(keeper)
         assert cluster.cli("ctl", "forget", keeper).status == 0

@@ -11,7 +11,7 @@ import pytest
 
 import shardkv
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from tests.support.hinted_nodes import KEEPS, kept_keys
+from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 
@@ -72,7 +72,7 @@ def assert_delivered(cluster: Cluster) -> None:
 def test_hinted_writes_are_salvaged_from_a_node_whose_data_is_gone(
     tmp_path: Path, cluster: Cluster
 ) -> None:
-    with running(tmp_path, settings=KEEPS) as ours:
+    with running(tmp_path, settings=HINTED_SETTINGS) as ours:
         directory = str(ours.nodes["n1"].data)
         assert ours.cli("ctl", "salvage", directory).status == 5, "the node is running"
         hint_on_n1(ours)
@@ -89,17 +89,21 @@ def test_hinted_writes_are_salvaged_from_a_node_whose_data_is_gone(
 @pytest.mark.release
 def test_an_upgraded_node_delivers_what_0_3_hinted_to_nodes_of_0_3(tmp_path: Path) -> None:
     old = version_of(RELEASE_0_3, tmp_path / "old")
-    settings = KEEPS | {"PYTHONPATH": str(tmp_path / "old")}
+    settings = HINTED_SETTINGS | {"PYTHONPATH": str(tmp_path / "old")}
     with running(tmp_path / "cluster", settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]
         hint_on_n1(cluster, old)
         cluster.restart("n1")
-        wait_for(lambda: kept_keys(cluster).get("n1") == 0, "n1 has delivered its writes", 60)
+        wait_for(
+            lambda: hinted_key_counts(cluster).get("n1") == 0, "n1 has delivered its writes", 60
+        )
         assert_delivered(cluster)
 
         with shardkv.connect(cluster.nodes["n1"].client, timeout=60) as kv:
             kv.put("cart/mixed", "tea", consistency="one")
-            wait_for(lambda: kept_keys(cluster).get("n1") == 0, "a 0.3.0 leader takes the write")
+            wait_for(
+                lambda: hinted_key_counts(cluster).get("n1") == 0, "a 0.3.0 leader takes the write"
+            )
             assert kv.get("cart/mixed") == b"tea"
         for name in ("n2", "n3"):
             cluster.kill(name)
@@ -109,7 +113,9 @@ def test_an_upgraded_node_delivers_what_0_3_hinted_to_nodes_of_0_3(tmp_path: Pat
 
         wait_for(lambda: f"feature level {NEWEST_FORMAT}" in cluster.logs(), "the level rises", 60)
         with shardkv.connect(cluster.endpoints, timeout=60) as kv:
-            wait_for(lambda: set(kept_keys(cluster).values()) == {0}, "the old client's write")
+            wait_for(
+                lambda: set(hinted_key_counts(cluster).values()) == {0}, "the old client's write"
+            )
             assert kv.get("cart/old") == b"tea"
         cluster.send("n1", signal.SIGTERM)
         cluster.wait_ended("n1")
@@ -130,7 +136,7 @@ def test_no_write_fails_during_a_rolling_restart(tmp_path: Path) -> None:
                 errors.append(error)
 
     with (
-        running(tmp_path, settings=KEEPS) as cluster,
+        running(tmp_path, settings=HINTED_SETTINGS) as cluster,
         shardkv.connect(cluster.endpoints, timeout=60) as kv,
     ):
         writer = threading.Thread(target=write, args=(kv,))
@@ -145,5 +151,7 @@ def test_no_write_fails_during_a_rolling_restart(tmp_path: Path) -> None:
         finally:
             stop.set()
             writer.join()
-        wait_for(lambda: not any(kept_keys(cluster).values()), "hinted writes are delivered")
+        wait_for(
+            lambda: not any(hinted_key_counts(cluster).values()), "hinted writes are delivered"
+        )
         assert (errors, kv.get("cart/7"), kv.copies("cart/7")) == ([], b"%d" % written[0], [])

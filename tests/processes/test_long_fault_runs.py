@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.disk_faults import disk_of_its_own, end_all, strace_works
+from tests.support.disk_faults import dedicated_disk, strace_works, wait_for_exits
 from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
 from tests.support.shard_moves import Operator
@@ -82,7 +82,7 @@ def test_1_the_leader_is_killed_every_three_seconds(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
-    with disk_of_its_own(tmp_path) as disk:
+    with dedicated_disk(tmp_path) as disk:
 
         async def body(cluster: Cluster, poller: StatusPoller, load: Load) -> None:
             for cycle in range(4):
@@ -91,7 +91,7 @@ def test_2_everything_is_killed_and_the_power_is_cut(tmp_path: Path) -> None:
                     cluster.crash()
                 else:
                     disk.cut_power()
-                    await asyncio.to_thread(end_all, cluster)
+                    await asyncio.to_thread(wait_for_exits, cluster)
                     cluster.up.send_signal(signal.SIGTERM)
                     cluster.up.wait(10)
                     disk.unmount()

@@ -15,7 +15,7 @@ from raft.types import NodeId, ReplicaId, Role, Term
 from tests.support.builders import N1, N2, NOW, effects, leader
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import GID, UUID, ledger
-from tests.support.raft_scripts import LONG_LOGS, QUICK, led, others
+from tests.support.raft_scripts import LONG_LOGS, QUICK, current_leader, others
 from tests.support.scripted import E, Scripted
 
 EIGHT = [
@@ -196,7 +196,7 @@ def test_rethinkdb_wiped_node_does_not_vote_and_rejoins_with_new_id() -> None:
     async def main() -> None:
         world = ChaosWorld(3, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        n1 = await led(world)
+        n1 = await current_leader(world)
         n2, n3 = others(world, n1)
         world.network.isolate(n2.address, [node.address for node in world.all])
         await world.submit(n1, b"acknowledged")

@@ -30,7 +30,7 @@ from tests.support.builders import (
 )
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import Ledger
-from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, led, others
+from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, current_leader, others
 
 
 def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:
@@ -49,7 +49,7 @@ def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
         for seed in range(12):
             world = world_of(seed)
             await world.grow()
-            old = await led(world)
+            old = await current_leader(world)
             await world.submit(old, b"first")
             await world.until(partial(equal, world))
             await world.submit(old, b"acknowledged")
@@ -57,7 +57,7 @@ def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
             for node in others(world, old):
                 node.drive.sync_seconds = 0.02  # the no-op entry takes longer than a heartbeat
             await world.until(partial(is_led, world))
-            new = await led(world)
+            new = await current_leader(world)
             await world.read(new)
             world.oracle.check()
 
@@ -93,13 +93,13 @@ def test_etcd_12680_read_before_first_commit_is_queued() -> None:
     async def main() -> None:
         world = world_of(3)
         await world.grow()
-        old = await led(world)
+        old = await current_leader(world)
         await world.submit(old, b"acknowledged")
         old.power_cut()
         for node in others(world, old):
             node.drive.sync_seconds = 0.02
         await world.until(partial(is_led, world))
-        new = await led(world)
+        new = await current_leader(world)
         core = new.replica.core
         assert core.log.term(core.commit) < core.term, (
             "no entry of the current term is committed yet"
@@ -168,7 +168,7 @@ def test_redisraft_18_restarted_minority_serves_no_reads() -> None:
     async def main() -> None:
         world = world_of(4, size=5)
         await world.grow()
-        lead = await led(world)
+        lead = await current_leader(world)
         for number in range(10):
             await world.submit(lead, b"element %d" % number)
         for node in world.all:
@@ -187,7 +187,7 @@ def test_redisraft_18_restarted_minority_serves_no_reads() -> None:
         for node in world.all[2:]:
             node.power_up()
         await world.until(partial(is_led, world))
-        await world.read(await led(world))
+        await world.read(await current_leader(world))
         world.oracle.check()
 
     run(main())
@@ -201,12 +201,12 @@ def test_redisraft_19_deposed_leader_serves_no_stale_reads() -> None:
     async def main() -> None:
         world = world_of(5, plain=True)
         await world.grow()
-        old = await led(world)
+        old = await current_leader(world)
         await world.submit(old, b"known to all")
         world.network.isolate(old.address, [node.address for node in world.all])
         assert old.replica.is_leader
         await world.until(lambda: world.leading() is not old)
-        new = await led(world)
+        new = await current_leader(world)
 
         for number in range(20):
             await world.submit(new, b"newer %d" % number)

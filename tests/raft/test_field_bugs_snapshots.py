@@ -15,7 +15,7 @@ from raft.host.host import CompactionConfig
 from raft.types import NodeId
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs, live
 from tests.support.hosts import ledger
-from tests.support.raft_scripts import CRASHES, QUICK, led
+from tests.support.raft_scripts import CRASHES, QUICK, current_leader
 
 TIGHT = CompactionConfig(log_entries_max=100_000, keep_entries=0)
 """Compact only on request, and then keep no entries."""
@@ -30,7 +30,7 @@ def world_of(seed: int = 5, size: int = 3, compaction: CompactionConfig = TIGHT)
 async def settled(world: ChaosWorld) -> ChaosNode:
     """Return the leader once every replica's state matches its own."""
     await world.until(lambda: world.leading() is not None)
-    leader = await led(world)
+    leader = await current_leader(world)
     await world.until(lambda: all(n.has_replica and same(n, leader) for n in world.all))
     return leader
 
@@ -50,7 +50,7 @@ async def with_a_tail(world: ChaosWorld, count: int) -> tuple[ChaosNode, ChaosNo
         lost.append(old.rsm.submit(b"nobody else has it %d" % number))
         await asyncio.sleep(HOLD_SECONDS)  # one entry per command
     await world.until(lambda: world.leading() is not old)
-    new = await led(world)
+    new = await current_leader(world)
     for number in range(count // 2):
         await world.submit(new, b"committed %d" % number)
     await asyncio.gather(*lost, return_exceptions=True)
@@ -107,7 +107,7 @@ def test_scylladb_9551_snapshot_membership_overrides_log() -> None:
         old.replica.change_members(add=[(NodeId("n9"), "n9")])
         assert [m.node for m in old.replica.core.membership.learners] == ["n9"]
         await world.until(lambda: world.leading() is not old)
-        new = await led(world)
+        new = await current_leader(world)
         for number in range(5):
             await world.submit(new, b"committed %d" % number)
         await asyncio.gather(*lost, return_exceptions=True)

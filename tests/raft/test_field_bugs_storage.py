@@ -12,7 +12,7 @@ from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs
 from tests.support.hosts import ledger
-from tests.support.raft_scripts import QUICK, led, others
+from tests.support.raft_scripts import QUICK, current_leader, others
 
 STEP_SECONDS = 0.00005
 """A quarter of a sync."""
@@ -34,7 +34,7 @@ async def ended_while_it_applies(flushes: bool) -> None:
     victim: ChaosNode | None = None
     for step in range(60):
         await world.until(lambda: world.leading() is not None)
-        leader = await led(world)
+        leader = await current_leader(world)
         victim = others(world, leader)[step % 2]
         await world.until(lambda v=victim: v.has_replica)  # type: ignore[misc]
         assert victim.host is not None
@@ -90,7 +90,7 @@ def test_tikv_994_power_loss_during_log_sync(sync_seconds: float) -> None:
         await world.grow()
         for number in range(8):
             await world.until(lambda: world.leading() is not None)
-            leader = await led(world)
+            leader = await current_leader(world)
             victim = others(world, leader)[number % 2]
             await world.until(lambda v=victim: v.has_replica)  # type: ignore[misc]
             victim.drive.sync_seconds = sync_seconds

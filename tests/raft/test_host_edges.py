@@ -40,12 +40,12 @@ from tests.support.raft_hosts import (
     QUICK,
     SHORT_LOGS,
     begin_install,
-    behind,
     fill,
+    lagging_follower,
+    make_world,
     others,
-    three,
+    start_three_hosts,
     watch_install,
-    world_of,
 )
 
 STEP_SECONDS = 0.00005  # a quarter of a sync, a twentieth of a flush
@@ -62,9 +62,9 @@ def test_replica_recovers_from_interrupted_snapshot_install(gentle: bool) -> Non
     replica must recover every time."""
 
     async def main() -> int:
-        world, leader = await three(SHORT_LOGS)
+        world, leader = await start_three_hosts(SHORT_LOGS)
         for steps in range(200):
-            follower = await behind(world, leader)
+            follower = await lagging_follower(world, leader)
             await begin_install(world, follower)
             installing = follower.replica
             for _ in range(steps):
@@ -101,8 +101,8 @@ def test_install_switches_rows_and_machine_state_atomically() -> None:
     """A reader sees either the old or the new state while a snapshot is being installed."""
 
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.drive.flush_seconds = 0.05
         await begin_install(world, follower)
         machine = follower.rsm.machine
@@ -124,7 +124,7 @@ def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
     covers the queued entries."""
 
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS, replace(QUICK, inflight_messages_max=2))
+        world, leader = await start_three_hosts(SHORT_LOGS, replace(QUICK, inflight_messages_max=2))
         follower = others(world, leader)[0]
         replica = follower.replica
         await world.until(lambda: replica.applied == leader.replica.applied)
@@ -168,7 +168,7 @@ class Behind:
 @pytest.mark.patches
 def test_leader_under_disk_backpressure_pauses_apply_and_leads() -> None:
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         await world.submit(leader, b"before")
         term, applied = leader.replica.core.term, leader.replica.applied
         disk = Behind(leader)
@@ -191,7 +191,7 @@ def test_leader_under_disk_backpressure_pauses_apply_and_leads() -> None:
 @pytest.mark.patches
 def test_leader_under_prolonged_disk_backpressure_transfers() -> None:
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         disk = Behind(leader)
         waiting = asyncio.ensure_future(world.submit(leader, b"nobody is answered"))
         await world.until(lambda: not leader.replica.is_leader)
@@ -212,7 +212,7 @@ def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
         slow = replace(
             QUICK, heartbeat_seconds=2.0, election_seconds_min=10.0, election_seconds_max=20.0
         )
-        world, leader = await three(config=slow)
+        world, leader = await start_three_hosts(config=slow)
         await asyncio.sleep(60)
         most = 0.0
         for _ in range(300):
@@ -230,8 +230,8 @@ def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
 @pytest.mark.patches
 def test_snapshot_stream_respects_disk_backpressure() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.power_up()
         await world.until(lambda: follower.up and follower.has_replica)
         disk = Behind(follower)
@@ -251,8 +251,8 @@ def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
     """The snapshot carries a new term, and an even higher term arrives during its installation."""
 
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.power_up()
         await world.until(lambda: follower.up)
         replica, third = follower.replica, others(world, leader)[1].replica
@@ -281,8 +281,8 @@ def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
 
 def test_snapshot_stream_is_cancelled_on_step_down() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.power_up()
         await world.until(lambda: follower.up)
         world.network.cut(follower.address, leader.address)  # no chunk is acknowledged
@@ -302,8 +302,8 @@ def test_snapshot_stream_is_cancelled_on_step_down() -> None:
 
 def test_snapshot_stream_blocks_compaction_past_its_index() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         world.network.cut(follower.address, leader.address)
         follower.power_up()
         leader.replica.transfers.send(follower_id := _id_of(leader, follower))
@@ -325,8 +325,8 @@ def test_follower_needs_only_one_snapshot_under_writes() -> None:
     """The leader keeps the entries after the snapshot exactly until the follower has them."""
 
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         sent = leader.replica.transfers.stream_number
         assert leader.host is not None
         writing = asyncio.create_task(fill(world, leader, 60))
@@ -347,8 +347,8 @@ def test_follower_needs_only_one_snapshot_under_writes() -> None:
 
 def test_follower_crash_after_snapshot_unblocks_compaction() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.power_up()
         await all_is_sent(leader, follower)
         follower.power_cut()
@@ -371,11 +371,11 @@ def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
     compacts its log anyway, and sends a newer snapshot once the follower can accept it."""
 
     async def main() -> None:
-        world, leader = await three(
+        world, leader = await start_three_hosts(
             CompactionConfig(log_entries_max=5, keep_entries=0, snapshot_log_bytes_max=2_000),
             replace(QUICK, snapshot_reply_seconds=60.0),
         )
-        follower = await behind(world, leader)
+        follower = await lagging_follower(world, leader)
         world.network.cut(leader.address, follower.address)
         follower.power_up()
         leader.replica.transfers.send(_id_of(leader, follower))
@@ -406,8 +406,8 @@ def test_no_flush_while_stream_blocks_compaction() -> None:
     shortened."""
 
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         world.network.cut(leader.address, follower.address)
         follower.power_up()
         leader.replica.transfers.send(_id_of(leader, follower))
@@ -438,8 +438,8 @@ def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
 
     async def main() -> None:
         slow = replace(QUICK, append_bytes_max=100, inflight_messages_max=1)
-        world, leader = await three(SHORT_LOGS, slow)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS, slow)
+        follower = await lagging_follower(world, leader)
         host, replica = leader.host, leader.replica
         assert host is not None
         writing = asyncio.create_task(fill(world, leader, 250))
@@ -483,7 +483,7 @@ def test_stopped_node_sends_no_messages_for_pending_saves() -> None:
     """Saves that are in flight at shutdown may complete, but must not be acknowledged."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower = others(world, leader)[0]
         follower.drive.sync_seconds = 0.05
         doomed = leader.rsm.submit(b"x")
@@ -516,7 +516,7 @@ def test_store_closes_after_cancelled_bootstrap() -> None:
     """A save that is in flight when bootstrap is cancelled completes, and close waits for it."""
 
     async def main() -> None:
-        world = world_of(1)
+        world = make_world(1)
         node = world.nodes["n1"] = world.make_node("n1")
         await node.start(create=True)
         node.made = True
@@ -539,7 +539,7 @@ def test_store_closes_after_cancelled_bootstrap() -> None:
 
 def test_reads_and_commands_fail_when_node_stops() -> None:
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         world.network.isolate(leader.address, [node.address for node in world.all])
         read = asyncio.ensure_future(leader.rsm.read())
         command = leader.rsm.submit(b"x")
@@ -570,7 +570,7 @@ def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
     too early then."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower = others(world, leader)[0].replica
         lead, save, post = leader.replica.core, follower._log_store.save, follower._sender.post
         acknowledged = asked = 0
@@ -619,7 +619,7 @@ def test_follower_read_does_not_wait_for_unrelated_save() -> None:
     """A follower saves before it applies, unless a read is waiting for the apply."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower, third = others(world, leader)
         replica = follower.replica
         await world.until(lambda: replica.applied == leader.replica.applied)
@@ -647,7 +647,7 @@ def test_read_on_partitioned_learner_fails() -> None:
     """A learner has no election timer, so nothing else would ever wake it."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         learner = await world.add_node("n4")
         assert isinstance(learner, ChaosNode) and learner.host is not None
         leader.replica.core.change_members(add=[(NodeId("n4"), learner.address)], promote=False)
@@ -670,7 +670,7 @@ def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
     """A new replica that its leader has not yet reached knows no members, not even itself."""
 
     async def main() -> None:
-        world = world_of(1)
+        world = make_world(1)
         node = world.make_node("n1")
         world.nodes["n1"] = node
         await node.start(create=True)
@@ -694,7 +694,7 @@ def test_a_blank_replica_refuses_reads_and_never_campaigns() -> None:
 @pytest.mark.parametrize("crash", ["none", "before it starts", "after it caught up"])
 def test_recreated_replica_sees_no_data_of_its_predecessor(crash: str) -> None:
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         await fill(world, leader)
         old = others(world, leader)[0]
         await world.until(lambda: _agrees(old, leader))
@@ -729,7 +729,7 @@ def test_rows_of_a_dropped_replica_stay_until_the_drop_is_durable() -> None:
     """A crash could undo the drop, so its rows stay even while other rows are being swept."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         await fill(world, leader)
         old = others(world, leader)[0]
         await world.until(lambda: _agrees(old, leader))
@@ -759,7 +759,7 @@ def test_rows_of_a_dropped_replica_stay_until_the_drop_is_durable() -> None:
 @pytest.mark.parametrize("turns", range(0, 40, 4))
 def test_bootstrap_is_atomic_across_power_loss(turns: int) -> None:
     async def main() -> None:
-        world = world_of(1)
+        world = make_world(1)
         node = world.nodes["n1"] = world.make_node("n1")
         await node.start(create=True)
         node.made = True
@@ -789,7 +789,7 @@ def test_snapshot_records_membership_at_applied_index() -> None:
     """The log before a snapshot may be compacted, so the snapshot must record the voters."""
 
     async def main() -> None:
-        world, _ = await three()
+        world, _ = await start_three_hosts()
         await asyncio.sleep(0.5)
         for node in world.all:
             core, store = node.replica.core, node.replica.store
@@ -805,7 +805,7 @@ def test_read_contexts_are_unique_across_restarts() -> None:
     """A reply to a request from before the restart may arrive late."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower = others(world, leader)[0]
         names = []
         for _ in range(3):
@@ -821,7 +821,7 @@ def test_install_snapshot_message_from_network_is_dropped() -> None:
     """Only the local driver may send this message, once it has staged the whole snapshot."""
 
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower = others(world, leader)[0].replica
         before = follower.core.log.last
         far = SnapshotMeta(EntryId(Index(before.index + 9), before.term), follower.core.membership)
@@ -838,8 +838,8 @@ def test_install_snapshot_message_from_network_is_dropped() -> None:
 
 def test_reload_failure_stops_only_the_replica() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         follower.power_up()
         await world.until(lambda: follower.up)
 

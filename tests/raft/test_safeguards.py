@@ -63,7 +63,7 @@ from raft.types import (
 )
 from tests.support.chaos import ChaosNode, ChaosWorld, Knobs, live
 from tests.support.hosts import GID, UUID
-from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, led, others
+from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK, current_leader, others
 
 Break = Callable[[pytest.MonkeyPatch], None]
 
@@ -672,7 +672,7 @@ def check_no_quorum(patch: pytest.MonkeyPatch) -> None:
 
 async def a_leader_that_hears_nobody(world: ChaosWorld) -> None:
     """The leader can still send, so no follower campaigns. It must step down by itself."""
-    leader = await led(world)
+    leader = await current_leader(world)
     for other in others(world, leader):
         world.network.cut(other.address, leader.address)
 
@@ -681,7 +681,7 @@ async def a_leader_that_hears_nobody(world: ChaosWorld) -> None:
 
 
 async def a_late_acknowledgement(world: ChaosWorld) -> None:
-    leader = await led(world)
+    leader = await current_leader(world)
     follower = others(world, leader)[0]
     world.network.isolate(leader.address, [node.address for node in world.all])
     forgotten = leader.rsm.submit(b"nobody else has it")
@@ -697,7 +697,7 @@ async def a_late_acknowledgement(world: ChaosWorld) -> None:
 
 async def a_damaged_entry(world: ChaosWorld) -> None:
     """The node must refuse to start, rather than apply a command that was never proposed."""
-    leader = await led(world)
+    leader = await current_leader(world)
     for number in range(3):
         await world.submit(leader, b"an honest command, number %d" % number)
     victim = others(world, leader)[0]
@@ -731,7 +731,7 @@ def load_without_the_chain(patch: pytest.MonkeyPatch) -> None:
 
 
 async def an_old_snapshot_comes_late(world: ChaosWorld) -> None:
-    leader = await led(world)
+    leader = await current_leader(world)
     await world.submit(leader, b"before")
     capture = leader.replica.store.capture()
     chunks = list(capture.chunks(10_000))
@@ -754,7 +754,7 @@ async def an_old_snapshot_comes_late(world: ChaosWorld) -> None:
 
 async def entries_replaced_while_they_are_saved(world: ChaosWorld) -> None:
     """A follower's disk is slow, and a new leader replaces the entries that it is still saving."""
-    old = await led(world)
+    old = await current_leader(world)
     follower, *rest = others(world, old)
     await world.until(lambda: all(n.replica.applied == old.replica.applied for n in world.all))
     follower.drive.sync_seconds = 1.0

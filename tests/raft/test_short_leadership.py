@@ -13,13 +13,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.errors import RaftError
 from raft.types import Role
-from tests.support.raft_hosts import others, three
+from tests.support.raft_hosts import others, start_three_hosts
 
 
 @pytest.mark.parametrize("entries", [1, 4])
 def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -> None:
     async def main() -> None:
-        world, leader = await three()
+        world, leader = await start_three_hosts()
         follower, third = others(world, leader)
         replica, core = follower.replica, follower.replica.core
         await world.until(lambda: replica.applied == leader.replica.core.log.last.index)

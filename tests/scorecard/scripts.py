@@ -42,7 +42,7 @@ from tests.simulation.test_field_bugs_shards import A, B, Scene
 from tests.simulation.test_field_bugs_shards import run_script as run_shard_script
 from tests.support.chaos import ChaosWorld, Knobs
 from tests.support.hosts import GID, UUID
-from tests.support.raft_scripts import LONG_LOGS, QUICK, led, others
+from tests.support.raft_scripts import LONG_LOGS, QUICK, current_leader, others
 from tests.support.scripted import E, Scripted
 
 Patch = pytest.MonkeyPatch
@@ -112,7 +112,7 @@ def one_apply_that_fails() -> None:
     async def main() -> None:
         world = ChaosWorld(2, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        leader = await led(world)
+        leader = await current_leader(world)
         await world.submit(leader, b"before")
         victim = others(world, leader)[0]
         await world.until(lambda: victim.replica.applied == leader.replica.applied)
@@ -142,7 +142,7 @@ def a_node_of_another_cluster() -> None:
     async def main() -> None:
         world = ChaosWorld(3, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        leader = await led(world)
+        leader = await current_leader(world)
         await world.submit(leader, b"a command")
         core, host = leader.replica.core, leader.host
         assert host is not None
@@ -166,7 +166,7 @@ def an_old_log_is_put_back() -> None:
     async def main() -> None:
         world = ChaosWorld(4, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        leader = await led(world)
+        leader = await current_leader(world)
         await world.submit(leader, b"old")
         victim = others(world, leader)[0]
         await world.until(lambda: victim.replica.applied == leader.replica.applied)
@@ -192,7 +192,7 @@ def a_leader_with_an_ill_disk() -> None:
     async def main() -> None:
         world = ChaosWorld(5, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        leader = await led(world)
+        leader = await current_leader(world)
         leader.drive.sync_seconds = 5.0
         waiting = leader.rsm.submit(b"the others have it")
         await asyncio.sleep(3.0)
@@ -209,7 +209,7 @@ def a_removed_id_comes_back() -> None:
     async def main() -> None:
         world = ChaosWorld(6, Knobs(size=3, faults=(), config=QUICK, compaction=LONG_LOGS))
         await world.grow()
-        leader = await led(world)
+        leader = await current_leader(world)
         gone = others(world, leader)[0]
         old = gone.replica.id
         leader.replica.change_members(remove=[old])

@@ -313,27 +313,33 @@ def a_resolver_guesses(patch: pytest.MonkeyPatch) -> None:
     """Who finds an old part drops it where its home does not answer."""
 
     def broken(
-        self: cross_group_model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
-    ) -> cross_group_model.Asking:
-        (said,) = yield from cross_group_model.asked([ResolveOutcome(*id_, home_floor)], 1)
-        yield from cross_group_model.asked([Finish(shard, id_, said == Answer(Code.OK, (1,)))], 4)
+        self: cross_group_model.CrossGroupWorld, shard: ShardId, id_: TransactionId, home_floor: int
+    ) -> cross_group_model.Exchange:
+        (said,) = yield from cross_group_model.send_with_retries(
+            [ResolveOutcome(*id_, home_floor)], 1
+        )
+        yield from cross_group_model.send_with_retries(
+            [Finish(shard, id_, said == Answer(Code.OK, (1,)))], 4
+        )
 
-    patch.setattr(cross_group_model.Fair, "resolve", broken)
+    patch.setattr(cross_group_model.CrossGroupWorld, "resolve", broken)
 
 
 def gone_is_taken_for_done(patch: pytest.MonkeyPatch) -> None:
     """Who settles a part takes a home that has forgotten it for one that did it."""
 
     def broken(
-        self: cross_group_model.Fair, shard: ShardId, id_: TransactionId, home_floor: int
-    ) -> cross_group_model.Asking:
-        (said,) = yield from cross_group_model.asked([ResolveOutcome(*id_, home_floor)], 4)
+        self: cross_group_model.CrossGroupWorld, shard: ShardId, id_: TransactionId, home_floor: int
+    ) -> cross_group_model.Exchange:
+        (said,) = yield from cross_group_model.send_with_retries(
+            [ResolveOutcome(*id_, home_floor)], 4
+        )
         if said.code in (Code.OK, Code.TRANSACTION_NOT_FOUND):
-            yield from cross_group_model.asked(
+            yield from cross_group_model.send_with_retries(
                 [Finish(shard, id_, said != Answer(Code.OK, (0,)))], 4
             )
 
-    patch.setattr(cross_group_model.Fair, "resolve", broken)
+    patch.setattr(cross_group_model.CrossGroupWorld, "resolve", broken)
 
 
 def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ from simulator.node import CLUSTER
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
-from tests.support.simulated_backups import keys_in, scene
+from tests.support.simulated_backups import keys_in, make_cluster
 from tests.support.storage import G1, ONE_VOTER, Storage, entry_id, record
 
 
@@ -41,7 +41,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
 
     async def main() -> None:
         nonlocal taken
-        cluster = scene(name)
+        cluster = make_cluster(name)
         await cluster.start()
         pairs = [cluster.client() for _ in range(4)]
         admin = pairs[0][1]
@@ -107,7 +107,7 @@ def test_abandoned_backup_streams_are_released() -> None:
     """Nodes free the streams of a crashed backup client after a timeout."""
 
     async def main() -> None:
-        cluster = scene("idle streams")
+        cluster = make_cluster("idle streams")
         _, admin = await cluster.bootstrap()
         await asyncio.sleep(2.0)
         transport = cluster.network.transport(Address("operator"))
@@ -131,7 +131,7 @@ def test_abandoned_backup_streams_are_released() -> None:
 
 def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
     async def main() -> None:
-        cluster = scene("chunks")
+        cluster = make_cluster("chunks")
         await cluster.start()
         _, admin = cluster.client()
         await admin.newest()
@@ -184,7 +184,7 @@ def test_inconsistent_cross_group_cut_is_detected() -> None:
     """A cut with groups at different configurations is rejected, whatever the replicas reported."""
 
     async def main() -> None:
-        cluster = scene("torn")
+        cluster = make_cluster("torn")
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids[:2]])

@@ -14,7 +14,7 @@ from shardkv.statemachine.rows import COPIES, DATA_KEY_BYTES
 from shardkv.util.backoff import RateLimit
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
-from tests.support.simulated_backups import keys_in, scene
+from tests.support.simulated_backups import keys_in, make_cluster
 
 DATA = Random(5).randbytes(1_100_000)
 TTL_ENTRY = b"l"
@@ -45,7 +45,7 @@ def files_in(cut: ConsistentCut, memory: MemorySink) -> int:
 @pytest.mark.parametrize("seed", some(range(5)))
 def test_backup_has_only_complete_files_under_concurrent_writes(seed: int) -> None:
     async def main() -> None:
-        cluster = scene(f"files/{seed}")
+        cluster = make_cluster(f"files/{seed}")
         clerk, admin = await cluster.bootstrap()
         files, rng, ended = Files(clerk, lambda: 0, Random(seed)), Random(seed), False
 

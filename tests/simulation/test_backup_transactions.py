@@ -14,7 +14,12 @@ from shardkv.types import Put
 from shardkv.util.backoff import RateLimit
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
-from tests.support.simulated_backups import FallingBack, keys_in, scene, take_backups
+from tests.support.simulated_backups import (
+    FallbackBackupCreator,
+    keys_in,
+    make_cluster,
+    take_backups,
+)
 
 FAULTS = ("delay", "kill", "pause")
 
@@ -36,12 +41,12 @@ def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool
     """The backup starts after the first wave is prepared, and so defers the second."""
 
     async def main() -> None:
-        cluster = scene("large")
+        cluster = make_cluster("large")
         await cluster.start()
         clerk, controller = cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
         transport = cluster.network.transport(Address("operator"))
-        taker = FallingBack(transport, controller, RateLimit(10**9), lambda _: None)
+        taker = FallbackBackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
         values = {b"a": bytes(600 * KIB), b"b": bytes(600 * KIB)}
         async with clerk.lock("job") as held:
             await held.put("warm", "up")

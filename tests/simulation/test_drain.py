@@ -35,7 +35,7 @@ from shardkv.healing.healer import Healer
 from shardkv.node import admin_service
 from shardkv.protocol.admin import CREATE_GROUP, CreateGroup, encode
 from simulator.cluster import SimCluster
-from tests.support.replica_moves import holds, known, until, voters
+from tests.support.replica_moves import all_nodes_known, holds, until, voters
 from tests.support.seeds import some
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
@@ -146,7 +146,7 @@ def run_scenario(
         await cluster.start()
         scene = Scene(cluster)
         await scene.admin.join([cluster.joining(GroupId(1))])
-        await until(lambda: known(cluster), 10, "every node has registered")
+        await until(lambda: all_nodes_known(cluster), 10, "every node has registered")
         await scene.admin.set_node_states(lambda _: {}, migrated=migrated)
         await scene.clerk.put(b"key", b"value")
         await scenario(scene)

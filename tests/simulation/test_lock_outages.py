@@ -19,7 +19,7 @@ from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLoc
 from shardkv.errors import LockLost, LockTimeout
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
-from tests.support.simulated_locks import on_a_cluster
+from tests.support.simulated_locks import run_scenario
 
 TTL: Final = 10.0
 NOTICE: Final = TTL * (1 + 1 / ATTEMPTS_PER_RENEWAL) / RENEWALS
@@ -135,7 +135,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
             await lock.end(is_failing=True)
             await rival.leave()
 
-    on_a_cluster(scenario, seed=seed)
+    run_scenario(scenario, seed=seed)
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
             for key, version in versions.items():
                 assert (await other.get_row(key)).version == version
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
@@ -188,7 +188,7 @@ def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
             await first
         heal(cluster)
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("wait", [8.0, None])
@@ -215,7 +215,7 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
         async with asyncio.timeout(1), other.lock("a"):
             pass
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,4 +229,4 @@ def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch
                 await asyncio.gather(*[lease.put(f"l/{first + n}", "x") for n in range(100)])
         assert [row async for row in other.list("l/")] == []
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)

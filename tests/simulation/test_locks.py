@@ -17,7 +17,7 @@ from shardkv.server.locks import QueueService, locks_held
 from shardkv.transactions import Version
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
-from tests.support.simulated_locks import on_a_cluster
+from tests.support.simulated_locks import run_scenario
 
 
 @pytest.mark.slow
@@ -48,7 +48,7 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
         assert tokens == sorted(tokens)
         assert await clerks[0].holder("stock") is None
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
         await asyncio.gather(*[client(clerk) for clerk in clerks])
         assert sorted(passed_on[4:])[7] < 1.25 * puts[4]
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -125,7 +125,7 @@ def test_unresponsive_leader_delays_lock_only_briefly() -> None:
             pass
         cluster.network.heal()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_leader_reports_lock_queue_status() -> None:
@@ -153,7 +153,7 @@ def test_leader_reports_lock_queue_status() -> None:
         for server in leaders:
             server.rsm.on_leadership_change(True)
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def _servers(cluster: SimCluster) -> list[GroupServer]:
@@ -176,7 +176,7 @@ def test_lock_holder_can_be_queried() -> None:
         async with other.lock("boss", wait=0):
             pass
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_of_dead_holder_expires_after_ttl() -> None:
@@ -189,7 +189,7 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
         async with other.lock("a", ttl=5):
             assert 4 < loop.time() - begun < 8
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_writes_through_a_lost_lock_are_fenced() -> None:
@@ -219,7 +219,7 @@ def test_writes_through_a_lost_lock_are_fenced() -> None:
         assert await one.get("key 1") == b"yours"
         assert await one.get("key 0") == b"mine"
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_loss_interrupts_the_with_block() -> None:
@@ -238,7 +238,7 @@ def test_lock_loss_interrupts_the_with_block() -> None:
         await taking
         await asyncio.sleep(1)  # the task's cancellation was withdrawn
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 async def _take_away(clerk: Clerk, name: str) -> None:
@@ -282,7 +282,7 @@ def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None
                 await working
         await entering
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
         async with asyncio.timeout(65):
             await held.lost.wait()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
@@ -327,7 +327,7 @@ def test_waiter_requeues_when_its_claim_is_deleted(
         await held.release()
         await (await late).release()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_cancelled_waiter_leaves_the_queue() -> None:
@@ -345,7 +345,7 @@ def test_cancelled_waiter_leaves_the_queue() -> None:
         async with asyncio.timeout(1):
             await behind
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -384,7 +384,7 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
         for name in "ab":
             assert [row async for row in clerks[0].list(f"{{{name}}}/lock/")] == []
 
-    on_a_cluster(scenario, seed=seed)
+    run_scenario(scenario, seed=seed)
 
 
 @pytest.mark.slow
@@ -409,7 +409,7 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
                 pass
         assert steps > 1
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -433,7 +433,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
         async with asyncio.timeout(5), third.lock("a"):
             pass
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
@@ -448,7 +448,7 @@ def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
         for node in cluster.nodes.values():
             await node.start()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_rejects_reentry_and_invalid_arguments() -> None:
@@ -468,7 +468,7 @@ def test_lock_rejects_reentry_and_invalid_arguments() -> None:
         with pytest.raises(InvalidArgument):
             clerks[0].lock("a", value="x" * 5_000)
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
@@ -482,7 +482,7 @@ def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
             await asyncio.gather(*[held.transact(count, timeout=60) for _ in range(5)])
             assert await one.get("n") == b"5"
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
@@ -513,7 +513,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
         found.append(loop.time() - last)
         cluster.network.heal()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
     return found[0]
 
 
@@ -547,7 +547,7 @@ def test_late_claim_reply_does_not_extend_lock_validity() -> None:
         assert not held.sure
         network.heal()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_lock_object_is_reusable_after_timeout() -> None:
@@ -559,7 +559,7 @@ def test_lock_object_is_reusable_after_timeout() -> None:
         async with lock as held:
             assert held.sure
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -588,7 +588,7 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
         assert not held.sure
         cluster.network.heal()
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)
 
 
 def test_nodes_report_holder_regardless_of_renewal_order() -> None:
@@ -603,4 +603,4 @@ def test_nodes_report_holder_regardless_of_renewal_order() -> None:
             assert seen == [LockInfo(b"a", b"holds", held.token, 1)]
         await waiting
 
-    on_a_cluster(scenario)
+    run_scenario(scenario)

@@ -27,7 +27,7 @@ from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register
 from simulator.workload import Workload, WorkloadConfig
-from tests.support.replica_moves import Operators, holds, known, until, voters
+from tests.support.replica_moves import Operators, all_nodes_known, holds, until, voters
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
@@ -49,7 +49,7 @@ def run_scenario(seed: object, scenario: Scenario, *, clients: int = 4) -> None:
         pairs = [cluster.client() for _ in range(clients)]
         number = await pairs[0][1].join([cluster.joining(gid) for gid in cluster.gids])
         await until(lambda: cluster.is_stable_at(number), 30, "the cluster serves")
-        await until(lambda: known(cluster), 10, "every node is registered")
+        await until(lambda: all_nodes_known(cluster), 10, "every node is registered")
         workload = Workload(
             [clerk for clerk, _ in pairs],
             Random(str(seed)),

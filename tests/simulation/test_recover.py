@@ -33,12 +33,12 @@ from tests.support.recovery_cluster import (
     NSHARDS,
     SEEDS,
     World,
-    nobody_watches,
+    disable_raft_invariants,
     run_scenario,
 )
 from tests.support.seeds import some
 
-__all__ = ["nobody_watches"]  # An autouse fixture.
+__all__ = ["disable_raft_invariants"]  # An autouse fixture.
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ import pytest
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
 from shardkv.recovery.survivors import Survivors
-from tests.support.recovery_cluster import G1, G2, World, nobody_watches, run_scenario
+from tests.support.recovery_cluster import G1, G2, World, disable_raft_invariants, run_scenario
 
-__all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
+__all__ = ["disable_raft_invariants"]  # Recovery loses committed entries, which they forbid.
 
 
 @pytest.mark.slow

@@ -12,9 +12,16 @@ import pytest
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from simulator.transfers import BankWorkload, list_of
-from tests.support.recovery_cluster import G1, G2, SEEDS, World, nobody_watches, run_scenario
+from tests.support.recovery_cluster import (
+    G1,
+    G2,
+    SEEDS,
+    World,
+    disable_raft_invariants,
+    run_scenario,
+)
 
-__all__ = ["nobody_watches"]  # a fixture
+__all__ = ["disable_raft_invariants"]  # a fixture
 SETTLED_SECONDS = 15.0
 
 

@@ -19,7 +19,7 @@ from tests.support.fake_store import HOP_SECONDS, FakeStore
 KEY = b"key"
 
 
-class Reading(FakeStore):
+class ReadServingStore(FakeStore):
     """Members answer reads with their entry in `refusals`, or else from the group's state
     machine."""
 

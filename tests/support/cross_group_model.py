@@ -57,9 +57,9 @@ from tests.support.stores import Group
 
 LOST: Final = Answer(Code.BAD_COMMAND)
 """The placeholder for the reply to a command that was not answered."""
-AGAIN: Final = (LOST.code, Code.WRONG_GROUP, Code.NOT_READY, Code.SEQUENCE_OVER_WINDOW)
-Asking = Generator[list[Command], list[Answer], None]
-Told = Generator[list[Command], list[Answer], list[Answer]]
+RETRIABLE: Final = (LOST.code, Code.WRONG_GROUP, Code.NOT_READY, Code.SEQUENCE_OVER_WINDOW)
+Exchange = Generator[list[Command], list[Answer], None]
+AnsweredExchange = Generator[list[Command], list[Answer], list[Answer]]
 
 KEYS: Final = tuple(b"%d%c" % (shard, letter) for shard in SHARDS for letter in b"ab")
 
@@ -68,7 +68,7 @@ def shard_of(key: bytes) -> ShardId:
     return ShardId(int(key[:1]))
 
 
-class Letter(NamedTuple):
+class InFlightCommand(NamedTuple):
     """A command in flight to a group, and the task that waits for its reply."""
 
     gid: GroupId
@@ -79,21 +79,21 @@ class Letter(NamedTuple):
 
 
 class Reply(NamedTuple):
-    letter: Letter
+    letter: InFlightCommand
     answer: Answer
 
 
 class Task:
     """A process that sends commands and then acts on the replies."""
 
-    def __init__(self, steps: Asking, dies: float) -> None:
+    def __init__(self, steps: Exchange, dies: float) -> None:
         self.steps, self.dies = steps, dies
         self.turn = 0
         self.asked: list[Command] = []
         self.answers: dict[int, Answer] = {}
 
 
-class Fair(World):
+class CrossGroupWorld(World):
     """The shard migration model, extended with cross-group transactions.
 
     Args:
@@ -108,7 +108,7 @@ class Fair(World):
         super().__init__(seed)
         self.expires, self.deletes, self.copies = expire, deletes, copies
         self.now = 0
-        self.letters: list[Letter] = []
+        self.letters: list[InFlightCommand] = []
         self.replies: list[Reply] = []
         self.tasks: dict[int, Task] = {}
         self.born = 0
@@ -218,7 +218,10 @@ class Fair(World):
     def deliver(self) -> None:
         """Commit some of the in-flight commands as one log entry of one group."""
         rng = self.rng
-        ways: list[Letter] = [*self.letters, *[Letter(*proposal) for proposal in self.bag]]
+        ways: list[InFlightCommand] = [
+            *self.letters,
+            *[InFlightCommand(*proposal) for proposal in self.bag],
+        ]
         if not ways:
             return
         gid = rng.choice(ways).gid
@@ -267,7 +270,7 @@ class Fair(World):
         if self.letters and not self.calm:
             self.letters.pop(self.rng.randrange(len(self.letters)))
 
-    def begin(self, steps: Asking, dies: float = 0.0) -> None:
+    def begin(self, steps: Exchange, dies: float = 0.0) -> None:
         self.born += 1
         self.tasks[self.born] = Task(steps, dies)
         self.go_on(self.born, None)
@@ -289,7 +292,7 @@ class Fair(World):
             task.asked = [RaiseFeatureLevel()]
         for at, command in enumerate(task.asked):
             gid = self.knows(command)
-            self.letters.append(Letter(gid, command, name, task.turn, at))
+            self.letters.append(InFlightCommand(gid, command, name, task.turn, at))
 
     def knows(self, command: Command) -> GroupId:
         """Choose the group to which a client sends a command, usually the one that serves the
@@ -315,16 +318,16 @@ class Fair(World):
         if outcomes and self.rng.random() < 0.5:
             self.begin(self.collect(*self.rng.choice(outcomes)), 0.05)
 
-    def resolve(self, shard: ShardId, id_: TransactionId, home_floor: int) -> Asking:
-        (said,) = yield from asked([ResolveOutcome(*id_, home_floor)], 4)
+    def resolve(self, shard: ShardId, id_: TransactionId, home_floor: int) -> Exchange:
+        (said,) = yield from send_with_retries([ResolveOutcome(*id_, home_floor)], 4)
         if said.code in (Code.OK, Code.TRANSACTION_NOT_FOUND):
             done = said == Answer(Code.OK, (1,))
-            yield from asked([Finish(shard, id_, done)], 4)
+            yield from send_with_retries([Finish(shard, id_, done)], 4)
 
-    def collect(self, id_: TransactionId, others: Sequence[ShardId]) -> Asking:
-        told = yield from asked([Finish(shard, id_, True) for shard in others], 4)
+    def collect(self, id_: TransactionId, others: Sequence[ShardId]) -> Exchange:
+        told = yield from send_with_retries([Finish(shard, id_, True) for shard in others], 4)
         if all(answer.code is Code.OK for answer in told):
-            yield from asked([ForgetOutcomes(id_.home, (id_,))], 2)
+            yield from send_with_retries([ForgetOutcomes(id_.home, (id_,))], 2)
 
     def expire(self) -> None:
         """Let a leader expire a session as idle."""
@@ -371,11 +374,11 @@ class Fair(World):
         return float(self.now)
 
 
-def asked(commands: Sequence[Command], tries: int) -> Told:
+def send_with_retries(commands: Sequence[Command], tries: int) -> AnsweredExchange:
     """Retry the commands until each has a conclusive reply, at most `tries` times."""
     told = [LOST] * len(commands)
     for _ in range(tries):
-        missing = [at for at, answer in enumerate(told) if answer.code in AGAIN]
+        missing = [at for at, answer in enumerate(told) if answer.code in RETRIABLE]
         if not missing:
             break
         answers = yield [commands[at] for at in missing]
@@ -387,7 +390,7 @@ def asked(commands: Sequence[Command], tries: int) -> Told:
 class Client:
     """A client that runs one operation at a time."""
 
-    def __init__(self, world: Fair) -> None:
+    def __init__(self, world: CrossGroupWorld) -> None:
         self.world, self.rng = world, world.rng
         self.sessions: dict[ShardId, SessionId] = {}
         self.last: dict[ShardId, int] = {}
@@ -413,13 +416,13 @@ class Client:
 
     def sessions_for(self, shards: Iterable[ShardId]) -> Generator[Any, Any, bool]:
         missing = [shard for shard in shards if shard not in self.sessions]
-        told = yield from asked([OpenSession(shard) for shard in missing], 9)
+        told = yield from send_with_retries([OpenSession(shard) for shard in missing], 9)
         for shard, answer in zip(missing, told, strict=True):
             if answer.code is Code.OK:
                 self.sessions[shard] = SessionId(answer.facts[0])
         return all(answer.code is Code.OK for answer in told)
 
-    def live(self, jobs: int) -> Asking:
+    def live(self, jobs: int) -> Exchange:
         for _ in range(jobs):
             keys = self.rng.sample(self.world.hot, self.rng.choice((1, 2, 2, 3)))
             kind = self.rng.random()
@@ -435,7 +438,7 @@ class Client:
         gone = self.world.deletes and self.rng.random() < 0.3
         return (Op.DELETE, key, b"") if gone else (Op.APPEND, key, element)
 
-    def write(self, key: bytes) -> Asking:
+    def write(self, key: bytes) -> Exchange:
         world, shard = self.world, shard_of(key)
         if not (yield from self.sessions_for([shard])):
             return
@@ -445,7 +448,7 @@ class Client:
         session, seq, floor = self.number(shard)
         op, _, value = self.value(element, key)
         command = Mutation(op, shard, session, seq, floor, key, value)
-        (told,) = yield from asked([command], 9)
+        (told,) = yield from send_with_retries([command], 9)
         self.answered(shard, session, seq)
         if told.code is Code.SESSION_EXPIRED:
             self.forget_session(shard)
@@ -474,7 +477,7 @@ class Client:
                 yield []
         return found
 
-    def transact(self, checked: Sequence[bytes], written: Sequence[bytes]) -> Asking:
+    def transact(self, checked: Sequence[bytes], written: Sequence[bytes]) -> Exchange:
         """Read some keys, check that they are unchanged, and append one element to each list."""
         world = self.world
         began, element = world.tick(), world.element()
@@ -493,7 +496,7 @@ class Client:
             world.steps[name] = Step(name, began, appended=tuple(written))
             told = yield from self.coordinate(checks, writes)
             if isinstance(told, TxnResult):
-                read = tuple([(key, lasting(value)) for key, (value, _) in seen.items()])
+                read = tuple([(key, list_length(value)) for key, (value, _) in seen.items()])
                 world.steps[name] = Step(name, began, world.tick(), tuple(written), read)
                 return
             world.saw(f"told {type(told).__name__}")
@@ -528,7 +531,7 @@ class Client:
 
     def carry_out(
         self, steps: Generator[Any, Any, None], told: list[TxnResult | ShardKVError]
-    ) -> Asking:
+    ) -> Exchange:
         """Execute the steps, as a minimal version of `client/txn/transaction_runner.py`."""
         world = self.world
         answer: Any = None
@@ -553,23 +556,29 @@ class Client:
                 case PrepareAll(number, parts):
                     answer = yield from self.prepare(number, parts)
                 case Decide(number, parts, others):
-                    (said,) = yield from asked([Commit(*number.id, number.floor, parts, others)], 5)
-                    answer = None if said.code in AGAIN else said
+                    (said,) = yield from send_with_retries(
+                        [Commit(*number.id, number.floor, parts, others)], 5
+                    )
+                    answer = None if said.code in RETRIABLE else said
                     if said.code is Code.SESSION_EXPIRED:
                         # An earlier duplicate may have been applied, which is especially likely in
                         # this model.
                         self.forget_session(number.id.home)
                         answer = OutcomeUnknown("the session expired")
                 case QueryOutcome(number):
-                    (said,) = yield from asked([ResolveOutcome(*number.id, number.floor)], 9)
-                    answer = Unavailable("silent") if said.code in AGAIN else said
+                    (said,) = yield from send_with_retries(
+                        [ResolveOutcome(*number.id, number.floor)], 9
+                    )
+                    answer = Unavailable("silent") if said.code in RETRIABLE else said
                 case Release(number):
                     self.answered(*number.id)
                 case FinishAll(id_, shards, done):
-                    ends = yield from asked([Finish(shard, id_, done) for shard in shards], 3)
+                    ends = yield from send_with_retries(
+                        [Finish(shard, id_, done) for shard in shards], 3
+                    )
                     answer = all(end.code is Code.OK for end in ends)
                 case ScheduleForget(id_):
-                    yield from asked([ForgetOutcomes(id_.home, (id_,))], 2)
+                    yield from send_with_retries([ForgetOutcomes(id_.home, (id_,))], 2)
                 case RunInBackground(more):
                     world.begin(self.carry_out(more, []), 0.05)
                 case ReportResult(outcome):
@@ -590,23 +599,23 @@ class Client:
             commands.append(
                 Prepare(part.shard, *own, number.id, number.floor, part.checks, part.writes)
             )
-        told = yield from asked(commands, 4)
+        told = yield from send_with_retries(commands, 4)
         for command, answer in zip(commands, told, strict=True):
             assert isinstance(command, Prepare)
             self.answered(command.shard, command.session, command.seq)
             if answer.code is Code.SESSION_EXPIRED:
                 self.forget_session(command.shard)
-        return [Unavailable("silent") if answer.code in AGAIN else answer for answer in told]
+        return [Unavailable("silent") if answer.code in RETRIABLE else answer for answer in told]
 
 
-def lasting(value: bytes | None) -> int:
+def list_length(value: bytes | None) -> int:
     """Return the number of elements in a list."""
     return (value or b"").count(b";")
 
 
-def run(seed: int, events: int = 2500) -> Fair:
+def run(seed: int, events: int = 2500) -> CrossGroupWorld:
     expire, copies = seed % 4 == 3, 0.4 if seed % 5 == 4 else 0.1
-    world = Fair(f"groups {seed}", expire=expire, deletes=seed % 3 == 2, copies=copies)
+    world = CrossGroupWorld(f"groups {seed}", expire=expire, deletes=seed % 3 == 2, copies=copies)
     happenings: list[Callable[[], None]] = [
         *[world.deliver] * 60,
         *[world.hear] * 45,

@@ -31,7 +31,7 @@ def strace_works() -> bool:
 
 
 @contextmanager
-def disk_of_its_own(directory: Path) -> Iterator["Disk"]:
+def dedicated_disk(directory: Path) -> Iterator["Disk"]:
     disk = Disk(directory)
     try:
         disk.mount()
@@ -91,7 +91,7 @@ def _tried(*words: str) -> bool:
     return subprocess.run(words, check=False, capture_output=True).returncode == 0
 
 
-def end_all(cluster: Cluster) -> None:
+def wait_for_exits(cluster: Cluster) -> None:
     """Wait for the nodes to exit on their next write after a power failure.
 
     A node that has nothing to write, because its peers exited first, is stopped here.

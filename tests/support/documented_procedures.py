@@ -52,7 +52,7 @@ class Program(NamedTuple):
 
 
 Step = Command | Act | Program
-GOES_ON = Act(("goes", "on"))
+CONTINUES = Act(("goes", "on"))
 
 
 def sections() -> dict[str, list[Step]]:
@@ -62,7 +62,7 @@ def sections() -> dict[str, list[Step]]:
         heading = ""
         for section in re.split(r"(?m)^(?=## )", (ROOT / "docs" / page).read_text()):
             steps = list(steps_of(section))
-            if GOES_ON in steps:
+            if CONTINUES in steps:
                 found[heading] += steps
             elif any(isinstance(step, Act) for step in steps):
                 heading = section.partition("\n")[0].lstrip("# ")

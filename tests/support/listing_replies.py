@@ -10,7 +10,7 @@ from shardkv.server.reads import serve_list
 from tests.support.stores import S0, Group
 
 
-def answered(group: Group, **asked: Any) -> ListReply:
+def list_reply(group: Group, **asked: Any) -> ListReply:
     """Return the reply of a replica that is fresh enough for a stale read."""
     replica = SimpleNamespace(
         age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)

@@ -21,18 +21,18 @@ QUICK = RaftConfig(
 SHORT_LOGS = CompactionConfig(log_entries_max=5, keep_entries=0)
 
 
-def world_of(
+def make_world(
     size: int, compaction: CompactionConfig | None = None, config: RaftConfig = QUICK
 ) -> ChaosWorld:
     kept = compaction or CompactionConfig()
     return ChaosWorld(7, Knobs(size=size, faults=(), config=config, compaction=kept))
 
 
-async def three(
+async def start_three_hosts(
     compaction: CompactionConfig | None = None, config: RaftConfig = QUICK
 ) -> tuple[ChaosWorld, ChaosNode]:
     """Return a group of three and its leader."""
-    world = world_of(3, compaction, config)
+    world = make_world(3, compaction, config)
     await world.grow()
     leader = world.leading()
     assert leader is not None
@@ -48,7 +48,7 @@ async def fill(world: ChaosWorld, leader: ChaosNode, count: int = 30) -> None:
         await world.submit(leader, b"%d/%d" % (len(world.oracle.commands), number))
 
 
-async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
+async def lagging_follower(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
     """Return a follower that is down and needs a snapshot to catch up."""
     follower = others(world, leader)[0]
     follower.power_cut()

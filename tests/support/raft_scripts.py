@@ -20,7 +20,7 @@ PLAIN: Final = replace(QUICK, mode=Mode.LAB)  # no PreVote, no CheckQuorum: more
 LONG_LOGS: Final = CompactionConfig(log_entries_max=100_000)
 
 
-async def led(world: ChaosWorld) -> ChaosNode:
+async def current_leader(world: ChaosWorld) -> ChaosNode:
     leader = world.leading()
     assert leader is not None
     return leader

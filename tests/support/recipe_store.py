@@ -22,7 +22,7 @@ from shardkv.types import ABSENT, Row, Version
 PREFIX = b"p" * DATA_KEY_BYTES
 
 
-class Life:
+class ExpiringRow:
     """A row and its expiry time."""
 
     def __init__(self, row: Row, ttl: float | None, now: float) -> None:
@@ -41,7 +41,7 @@ class Keys:
         self._internals = self
         self.rng = rng
         self.failure_rate = failure_rate
-        self.lives: dict[bytes, Life] = {}
+        self.lives: dict[bytes, ExpiringRow] = {}
         self.version = 0
         self.config: Any = SimpleNamespace(owner=lambda shard: shard % 2)
         self.loop = asyncio.get_running_loop()
@@ -74,7 +74,7 @@ class Keys:
 
     def write(self, key: bytes, value: bytes, ttl: float | None = None) -> Version:
         self.version += 1
-        self.lives[key] = Life(Row(value, Version(self.version)), ttl, self.loop.time())
+        self.lives[key] = ExpiringRow(Row(value, Version(self.version)), ttl, self.loop.time())
         return Version(self.version)
 
     def expect(self, key: bytes, wanted: int | None) -> None:
@@ -157,7 +157,7 @@ class Keys:
                 continue
             life = self.lives[key]
             ttl = life.ttl if ms is None else ms / 1000 or None
-            self.lives[key] = Life(row, ttl, self.loop.time())
+            self.lives[key] = ExpiringRow(row, ttl, self.loop.time())
         await self.answer(lost)
         return gone
 

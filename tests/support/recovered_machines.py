@@ -9,7 +9,7 @@ from tests.support.stores import A, C
 OLD, NEW = GroupUuid(bytes([A]) * 16), GroupUuid(b"n" * 16)
 
 
-def renamed(config: ShardConfig) -> ShardConfig:
+def config_with_new_uuid(config: ShardConfig) -> ShardConfig:
     """Return the configuration after `config`, in which group A has a new UUID."""
     return replace(
         config,
@@ -19,7 +19,7 @@ def renamed(config: ShardConfig) -> ShardConfig:
     )
 
 
-def given_up(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig:
+def config_without_group(config: ShardConfig, gone: GroupId, **kept: GroupId) -> ShardConfig:
     """Return the configuration after `config` that abandons a group. With `s0=1`, group 1 keeps
     shard 0. The other shards go to C."""
     holders = {int(name[1:]): gid for name, gid in kept.items()}

@@ -66,7 +66,7 @@ class UncheckedCluster(SimCluster):
 
 
 @pytest.fixture(autouse=True)
-def nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+def disable_raft_invariants(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulator.cluster.RaftInvariants", NullInvariants)
     monkeypatch.setattr("simulator.node.watch_barrier", lambda *_: None)
 

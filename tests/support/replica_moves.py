@@ -56,7 +56,7 @@ class Operators:
         await self.do(lambda relocation: relocation.transfer_leadership(gid, node))
 
 
-def known(cluster: SimCluster) -> bool:
+def all_nodes_known(cluster: SimCluster) -> bool:
     views = [node.assembly.feed.view for node in cluster.nodes.values() if node.assembly]
     return all(view and len(view.directory.nodes) == len(cluster.nodes) for view in views)
 

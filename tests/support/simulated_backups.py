@@ -24,12 +24,12 @@ def keys_in(cut: ConsistentCut, memory: MemorySink) -> dict[bytes, bytes]:
     return {key: row.value for key, row in memory.keys(memory.settle(cut)).items()}
 
 
-def scene(seed: str) -> SimCluster:
+def make_cluster(seed: str) -> SimCluster:
     heal = HealPolicy(heal=False, uneven_seconds=1e6)
     return SimCluster(RngStreams(seed), groups=3, nshards=NSHARDS, heal=heal)
 
 
-class FallingBack(BackupCreator):
+class FallbackBackupCreator(BackupCreator):
     async def _pin_at_point(self, *_: object) -> None:
         raise NodeTooOld("the test treats the nodes as old")
 
@@ -42,7 +42,7 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
 
     async def main() -> int:
         name = f"whole transactions {seed}"
-        cluster = scene(name)
+        cluster = make_cluster(name)
         await cluster.start()
         witness, controller = cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
@@ -63,7 +63,7 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
         kept: list[dict[bytes, list[str]]] = []
         for _ in range(backups):
             memory = MemorySink()
-            taker = FallingBack(transport, controller, RateLimit(10**9), lambda _: None)
+            taker = FallbackBackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=10.0)
             except (BackupFailed, ShardCtrlerError):

@@ -9,7 +9,7 @@ from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
 
 
-def on_a_cluster(
+def run_scenario(
     scenario: Callable[[SimCluster, list[Clerk]], Awaitable[None]], *, seed: int = 1
 ) -> None:
     async def main() -> None:

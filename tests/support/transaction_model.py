@@ -55,7 +55,7 @@ def is_true(check: Check, row: Row) -> bool:
     return bool(row.version) if check.operand is None else row.version == check.operand
 
 
-class Shop(World):
+class TransactionWorld(World):
     """The migration model, extended with clients that write to several shards at once."""
 
     def ask(self) -> None:
@@ -190,6 +190,6 @@ def added(model: Model, write: Addition) -> Answer:
     return Answer(code, (*given, abs(total), int(total < 0)))
 
 
-def run(seed: int, events: int = 2000) -> Shop:
-    world = Shop(f"transactions {seed}")
+def run(seed: int, events: int = 2000) -> TransactionWorld:
+    world = TransactionWorld(f"transactions {seed}")
     return run_random_events(world, moves(world), events)

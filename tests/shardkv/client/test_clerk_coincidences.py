@@ -28,7 +28,7 @@ from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
 from shardkv.protocol.reads import READ, ReadRejection
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
-from tests.support.clerk_reads import KEY, Reading
+from tests.support.clerk_reads import KEY, ReadServingStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import FakeStore, Fate
 
@@ -94,7 +94,7 @@ def test_controller_client_escapes_redirects_to_dead_leader(first: int) -> None:
 # Stale reads
 
 
-class FirstIsOld(Reading):
+class FirstIsOld(ReadServingStore):
     """After an outage, the first member that is asked is too stale, and the others are fresh."""
 
     def __init__(self) -> None:

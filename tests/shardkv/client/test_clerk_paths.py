@@ -54,7 +54,7 @@ from shardkv.protocol.reads import (
     ReadRejection,
 )
 from shardkv.types import Answer, Code, Put, Row, SessionId, Version
-from tests.support.clerk_reads import KEY, Reading
+from tests.support.clerk_reads import KEY, ReadServingStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
 
@@ -779,7 +779,7 @@ def test_timed_out_stale_read_reports_replica_age() -> None:
     """The age is reported even though one member does not respond at all."""
 
     async def scenario(store: FakeStore, clerk: Clerk) -> None:
-        assert isinstance(store, Reading)
+        assert isinstance(store, ReadServingStore)
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         for member in group.members:
@@ -788,12 +788,12 @@ def test_timed_out_stale_read_reports_replica_age() -> None:
         with pytest.raises(TooStale, match="4"):
             await clerk.get(KEY, consistency="stale", max_age=1.0, timeout=1.0)
 
-    with_clerk(scenario, Reading())
+    with_clerk(scenario, ReadServingStore())
 
 
 def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
     async def scenario(store: FakeStore, clerk: Clerk) -> None:
-        assert isinstance(store, Reading)
+        assert isinstance(store, ReadServingStore)
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
         heir = GroupId(3 - owner)
@@ -806,7 +806,7 @@ def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
         reads = [clerk.get(KEY, consistency="spread", timeout=3.0) for _ in range(3)]
         assert await asyncio.gather(*reads) == [b"v"] * 3
 
-    with_clerk(scenario, Reading())
+    with_clerk(scenario, ReadServingStore())
 
 
 def test_removed_migration_source_is_skipped_after_backoff() -> None:

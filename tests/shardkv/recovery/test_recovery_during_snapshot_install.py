@@ -9,15 +9,15 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.recovery.service import SUPERSEDED, RecoveryService
 from tests.support.hosts import GID
-from tests.support.raft_hosts import SHORT_LOGS, begin_install, behind, three
+from tests.support.raft_hosts import SHORT_LOGS, begin_install, lagging_follower, start_three_hosts
 
 
 @pytest.mark.slow
 @pytest.mark.patches
 def test_survivor_superseded_during_install_stays_recoverable() -> None:
     async def main() -> None:
-        world, leader = await three(SHORT_LOGS)
-        follower = await behind(world, leader)
+        world, leader = await start_three_hosts(SHORT_LOGS)
+        follower = await lagging_follower(world, leader)
         await begin_install(world, follower)
         replica = follower.replica
 

@@ -26,7 +26,7 @@ from shardkv.server import reads as server_lists
 from shardkv.server.reads import SmallestKeys
 from shardkv.statemachine.rows import RowDamaged, encode_row
 from shardkv.types import Version
-from tests.support.listing_replies import answered
+from tests.support.listing_replies import list_reply
 from tests.support.stores import A, Group, configures, put
 
 SHARDS = 8
@@ -151,15 +151,15 @@ def test_server_caps_page_rows_and_bytes() -> None:
     session = group.open()
     for seq in range(1, LIST_ROWS_MAX + 2):
         group.apply(put(session, seq, b"k%05d" % seq, b"v", floor=seq))
-    reply = answered(group)
+    reply = list_reply(group)
     assert len(reply.rows) == LIST_ROWS_MAX and reply.parts == (ShardPage(3, True),)
-    older = answered(group, rows_max=PAGE_ROWS_MAX)  # An older client cannot decode more.
+    older = list_reply(group, rows_max=PAGE_ROWS_MAX)  # An older client cannot decode more.
     assert len(older.rows) == PAGE_ROWS_MAX
 
     size = VALUE_BYTES_MAX
     for seq in range(LIST_ROWS_MAX + 2, LIST_ROWS_MAX + 2 + PAGE_BYTES_MAX // size + 1):
         group.apply(put(session, seq, b"large%05d" % seq, bytes(size), floor=seq))
-    reply = answered(group, prefix=b"large")
+    reply = list_reply(group, prefix=b"large")
     assert 0 < sum(len(row.value or b"") for row in reply.rows) <= PAGE_BYTES_MAX
     assert reply.parts == (ShardPage(3, True),)
 

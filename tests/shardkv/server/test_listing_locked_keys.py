@@ -16,7 +16,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.lists import ShardCursor, ShardPage
 from shardkv.types import LOCKED, Code, SessionId
-from tests.support.listing_replies import answered
+from tests.support.listing_replies import list_reply
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
 
 KEYS = [b"k%02d" % number for number in range(24)]
@@ -46,7 +46,7 @@ def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
     listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     while after:
         starts = tuple(ShardCursor(shard, key, NO_MARK) for shard, key in after.items())
-        reply = answered(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
+        reply = list_reply(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
         keys = [row.key for row in reply.rows]
         assert keys == sorted(keys)
         assert not locked.keys() & set(keys), "the value of a locked key is still undecided"

@@ -17,7 +17,7 @@ from shardkv.protocol.kv import Frame, Get, Proposal, Reply
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.types import DONE
-from tests.support.recovered_machines import NEW, renamed
+from tests.support.recovered_machines import NEW, config_with_new_uuid
 from tests.support.stores import S0, A, B, Group, History, configure, put
 
 NSHARDS = 4
@@ -33,8 +33,8 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
     group.machine.set_uuid(GroupUuid(bytes([A]) * 16))
     group.apply(configure(history.then(A, A, B, B)))
     group.machine.set_uuid(NEW)
-    group.apply(configure(renamed(history.configs[-1])))
-    history.configs.append(renamed(history.configs[-1]))
+    group.apply(configure(config_with_new_uuid(history.configs[-1])))
+    history.configs.append(config_with_new_uuid(history.configs[-1]))
     session = group.open(S0)
     lagging = group.machine.epoch(S0), group.index  # a follower that receives nothing more
 

@@ -31,7 +31,7 @@ from shardkv.statemachine.chunks import PullResult
 from shardkv.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.statemachine.phases import Phase
 from shardkv.types import ABSENT, DONE, NO_COPY, Answer, Code, SessionId, Version
-from tests.support.recovered_machines import NEW, OLD, given_up, renamed
+from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,
     S1,
@@ -71,7 +71,7 @@ def test_recovered_group_serves_only_once_a_config_has_its_uuid() -> None:
     )
     group.machine.reload(group.rows)
     assert group.get(b"k") == Answer(Code.WRONG_GROUP, (1,)), "a snapshot must not lift the block"
-    group.apply(configure(renamed(history.configs[-1])))
+    group.apply(configure(config_with_new_uuid(history.configs[-1])))
 
     assert group.get(b"k") == row(b"vw", 2)
     assert group.machine.check_ownership(S0) is None
@@ -96,7 +96,7 @@ def test_replica_with_the_old_uuid_stops_serving_after_recovery() -> None:
     group.apply(configure(history.then(A, A, B, B)))
     assert group.machine.check_ownership(S0) is None
 
-    group.apply(configure(renamed(history.configs[-1])))
+    group.apply(configure(config_with_new_uuid(history.configs[-1])))
 
     assert group.machine.check_ownership(S0) == Answer(Code.WRONG_GROUP, (2,))
 
@@ -123,7 +123,7 @@ def on_its_way(frozen: bool) -> tuple[Group, History]:
 @pytest.mark.parametrize("frozen", [False, True], ids=["still served", "frozen"])
 def test_shard_migrating_to_an_abandoned_group_stays_at_the_source(frozen: bool) -> None:
     group, history = on_its_way(frozen)
-    config = given_up(history.configs[-1], B, s0=A)
+    config = config_without_group(history.configs[-1], B, s0=A)
 
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
 
@@ -149,7 +149,7 @@ def test_shard_stays_at_the_source_despite_intermediate_configs(frozen: bool, ba
     history.then(B, A, C, B)
     if back:
         history.then(A, A, C, B)
-    config = given_up(history.configs[-1], B, **({} if back else {"s0": A}))
+    config = config_without_group(history.configs[-1], B, **({} if back else {"s0": A}))
 
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
     assert group.machine.migrating == ()
@@ -169,7 +169,7 @@ def test_shard_reassigned_from_an_abandoned_group_is_dropped(frozen: bool) -> No
     """The history has since assigned the shard elsewhere, and its owner starts it empty."""
     group, history = on_its_way(frozen)
     history.then(C, A, B, B)
-    config = given_up(history.configs[-1], B)
+    config = config_without_group(history.configs[-1], B)
 
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
 
@@ -187,7 +187,7 @@ def test_shard_migrating_from_an_abandoned_group_restarts_empty() -> None:
     group.apply(configure(history.then(A, A, A, B)))
     shard = ShardId(2)
     assert group.machine.record(shard).phase is Phase.ARRIVING
-    config = given_up(history.configs[-1], B)
+    config = config_without_group(history.configs[-1], B)
     assert group.apply(abandoned(config, arriving=False)).code is Code.OK
     assert group.machine.record(shard).phase is Phase.ARRIVING, "the reset requires `arriving=True`"
 
@@ -214,7 +214,7 @@ def test_shard_that_a_later_config_resets_is_not_served_meanwhile() -> None:
     group.apply(configure(history.then(A, A, B, B)))
     for owner in (A, B, A, B):
         history.then(A, A, owner, B)
-    last = given_up(history.configs[-1], B)
+    last = config_without_group(history.configs[-1], B)
     last = replace(last, shards=(A, A, A, A))
     served = 0
     for between in history.configs[2:]:
@@ -239,7 +239,7 @@ def test_next_owner_of_a_reset_shard_waits_for_the_same_config() -> None:
     source, group = Group(C), Group(A)
     for owner in (B, C, A):
         history.then(A, A, owner, B, groups=[C])
-    last = given_up(history.configs[-1], B)
+    last = config_without_group(history.configs[-1], B)
     for config in history.configs[1:]:
         for each in (source, group):
             assert each.apply(configure(config)).code is Code.OK
@@ -264,7 +264,7 @@ def test_lost_shard_created_by_a_config_skips_old_session_ids() -> None:
     group = Group(C)
     for config in (history.then(A, A, B, B), history.then(A, A, B, B, groups=[C])):
         group.apply(configure(config))
-    config = given_up(history.configs[-1], B)
+    config = config_without_group(history.configs[-1], B)
 
     group.apply(configure(config))
 
@@ -274,7 +274,7 @@ def test_lost_shard_created_by_a_config_skips_old_session_ids() -> None:
 
 def test_abandoning_an_unrelated_group_changes_nothing() -> None:
     group, history = on_its_way(frozen=True)
-    stranger = given_up(history.configs[-1], C)
+    stranger = config_without_group(history.configs[-1], C)
     before = group.machine.status
 
     assert group.apply(abandoned(stranger, arriving=True)).code is Code.OK
@@ -293,7 +293,7 @@ def test_recovered_group_that_had_left_waits_for_its_new_uuid() -> None:
     group.apply(put(session, 1, b"k", b"v"))
     group.apply(configure(history.then(B, B, B, B)))
     between = history.then(B, B, B, C)
-    last = given_up(between, B)
+    last = config_without_group(between, B)
     last = replace(
         last,
         previous=(A, *last.previous[1:]),
@@ -379,7 +379,7 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
     assert to.get(b"k") == Answer(Code.WRONG_GROUP, (2,)), (
         "not served before the recovery's configuration"
     )
-    to.apply(configure(renamed(history.configs[-1])))
+    to.apply(configure(config_with_new_uuid(history.configs[-1])))
     assert to.get(b"k") == row(b"v", 1)
     assert to.open() > SESSIONS_SKIPPED, "a lost entry had opened a session"
     assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * CONFIG_SPAN + 1), "version 2 had another value"
@@ -410,7 +410,7 @@ def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
     to.restart()
     assert not to.machine.clocks_loaded
 
-    to.apply(configure(renamed(history.configs[-1])))
+    to.apply(configure(config_with_new_uuid(history.configs[-1])))
 
     lives = to.machine.ttl_table(S0)
     assert lives is not None and lives.next_check == 1_005
@@ -479,7 +479,7 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
         "not served before the recovery's configuration"
     )
     assert group.machine.has_taken_over(shard, N2)
-    group.apply(configure(renamed(history.configs[-1])))
+    group.apply(configure(config_with_new_uuid(history.configs[-1])))
     assert group.get(b"k", shard) is ABSENT
     assert group.open(shard) > 3 * CONFIG_SPAN
     group.restart()
@@ -522,7 +522,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     survivor.apply(pulled.chunk)
     survivor.apply(Install(S0, N3, copy, 0))
 
-    survivor.apply(configure(renamed(history.configs[-1])))
+    survivor.apply(configure(config_with_new_uuid(history.configs[-1])))
 
     assert survivor.machine.config_number == 4
     assert survivor.apply(put(1, 2, b"k", b"w")) == ok(4 * CONFIG_SPAN + 1)
@@ -537,7 +537,7 @@ def test_restored_group_reuses_no_session_id_or_version() -> None:
     session = group.open(S0)
     assert group.apply(put(session, 1, b"k", b"v")) == ok(1)
     group.apply(RaiseFeatureLevel(3))
-    of_today = renamed(history.configs[-1])
+    of_today = config_with_new_uuid(history.configs[-1])
 
     overlay = Overlay(group.rows)
     rewrite_group(overlay, of_today)
@@ -571,7 +571,7 @@ def test_two_restores_start_from_different_versions() -> None:
     group = Group(A)
     group.apply(configure(history.then(A, A, B, B)))
     session = group.open(S0)
-    of_today = renamed(history.configs[-1])
+    of_today = config_with_new_uuid(history.configs[-1])
     for born in (NEW, GroupUuid(b"m" * 16)):
         restored, overlay = Group(A), Overlay(group.rows)
         groups = {**of_today.groups, A: GroupInfo(born, ())}

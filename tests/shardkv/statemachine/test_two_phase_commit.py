@@ -36,7 +36,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.statemachine import transaction_table
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
-from tests.support.recovered_machines import NEW, OLD, given_up, renamed
+from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,
     S1,
@@ -139,7 +139,7 @@ def test_recovered_home_rejects_a_late_commit_from_an_old_session() -> None:
     session = survivor.open(S0)
     assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1)
     survivor.machine.set_uuid(NEW)
-    survivor.apply(configure(renamed(history.configs[-1])))
+    survivor.apply(configure(config_with_new_uuid(history.configs[-1])))
 
     part = Participant(S0, (), (BatchWrite(Op.PUT, b"k", b"late"),))
     late = Commit(S0, session, 2, 1, (part,), (S2,))
@@ -164,7 +164,7 @@ def test_reset_home_shard_reports_its_transactions_as_gone() -> None:
     heir = Group(C)
     heir.apply(configure(bank.history.configs[1]))
 
-    heir.apply(configure(given_up(bank.history.configs[-1], B)))
+    heir.apply(configure(config_without_group(bank.history.configs[-1], B)))
     heir.apply(RaiseFeatureLevel(3))
 
     assert heir.apply(ResolveOutcome(*bank.id(1), 1)) == GONE

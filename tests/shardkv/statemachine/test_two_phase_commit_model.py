@@ -54,7 +54,7 @@ from tests.support.migration_model import (
 )
 from tests.support.seeds import some
 from tests.support.stores import Group
-from tests.support.transaction_model import COUNTER, Shop, added, is_true
+from tests.support.transaction_model import COUNTER, TransactionWorld, added, is_true
 
 pytestmark = pytest.mark.slow
 
@@ -131,8 +131,8 @@ class Trade:
     asked: set[Command] = field(default_factory=set)
 
 
-class Bank(Shop):
-    """Extends `Shop` with transactions over several groups."""
+class Bank(TransactionWorld):
+    """Extends `TransactionWorld` with transactions over several groups."""
 
     def __init__(self, seed: str) -> None:
         super().__init__(seed)
