@@ -6,7 +6,7 @@ from typing import Any, Final
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS
 from shardkv.diagnosis.controller_reports import fetch_report
-from shardkv.protocol.admin import BALANCE, PLANNED_MARKER, BalanceReport, Peak, Statuses
+from shardkv.protocol.admin import BALANCE, BalanceReport, Peak, ReasonKind, Statuses
 from shardkv.protocol.monitoring import ACTIVITY, Activity
 
 NEXT_STEP: Final = "next step: "
@@ -68,4 +68,4 @@ def notes_not_in(report: BalanceReport, shown: Sequence[str]) -> list[str]:
 
 def _without_timing(line: str) -> str:
     """Remove a step's countdown, which can advance between the requests for the two reports."""
-    return line.rpartition(PLANNED_MARKER)[2].removeprefix(NEXT_STEP)
+    return ReasonKind.PLANNED_STEP.fields_of(line).get("step", line.removeprefix(NEXT_STEP))

@@ -4,7 +4,7 @@ from shardkv.healing.balance_report import rebalancing_state
 from shardkv.healing.cluster_view import ClusterView
 from shardkv.healing.planner import Plan
 from shardkv.healing.step_types import describe, is_repair
-from shardkv.protocol.admin import PLANNED_MARKER, BalanceReport
+from shardkv.protocol.admin import BalanceReport, ReasonKind
 from shardkv.protocol.monitoring import Activity
 from shardkv.util.text import group_name
 
@@ -22,5 +22,5 @@ def activity_report(view: ClusterView, plan: Plan, balance: BalanceReport) -> Ac
     if plan.step is not None:
         (repairs if is_repair(plan.step) else rebalancing).append(describe(plan.step))
     # Only optional steps are announced. A step that restores replicas runs as soon as it is due.
-    rebalancing += [line for line in plan.reasons if PLANNED_MARKER in line]
+    rebalancing += ReasonKind.PLANNED_STEP.among(plan.findings)
     return Activity(1, rebalancing_state(balance), tuple(repairs), tuple(rebalancing))

@@ -8,7 +8,7 @@ from shardkv.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.shard_placement import mean_of, node_totals, peak_of
 from shardkv.healing.step_types import describe
-from shardkv.protocol.admin import PLANNED_MARKER, BalanceReport, Peak
+from shardkv.protocol.admin import BalanceReport, Peak, ReasonKind
 
 STATES: Final = ("disabled", "idle", "active", "waiting", "blocked")
 """The results of `rebalancing_state`."""
@@ -37,7 +37,8 @@ def rebalancing_state(report: BalanceReport) -> str:
     """Reduce the notes of a report from this process to one of `STATES`, for a metric label."""
     if not report.enabled:
         return "disabled"
-    if any(n == _MIGRATING or n.startswith(NEXT_STEP) or PLANNED_MARKER in n for n in report.notes):
+    planned = ReasonKind.PLANNED_STEP.among(report.notes)
+    if planned or any(n == _MIGRATING or n.startswith(NEXT_STEP) for n in report.notes):
         return "active"
     if any(n.endswith((_UNSETTLED, _DRAINING, growth.CATCHING_UP)) for n in report.notes):
         return "waiting"
@@ -56,4 +57,4 @@ def _notes(context: PlanningContext) -> list[str]:
     if any(context.held[node] and context.state(node).must_be_empty for node in context.nodes):
         return [_DRAINING]
     step = growth.next_growth_step(context)
-    return [*context.reasons, *([] if step is None else [NEXT_STEP + describe(step)])]
+    return [*map(str, context.reasons), *([] if step is None else [NEXT_STEP + describe(step)])]

@@ -22,7 +22,7 @@ from shardkv.healing.cluster_view import (
     node_health,
 )
 from shardkv.healing.step_types import HealingStep, describe
-from shardkv.protocol.admin import PLANNED_MARKER
+from shardkv.protocol.admin import Reason, ReasonKind
 
 Step = TypeVar("Step", bound=HealingStep)
 
@@ -31,7 +31,7 @@ class PlanningContext:
     """One planning pass. Iteration order is fixed, so the same view always gives the same plan.
 
     Attributes:
-        reasons: One line for each problem that the rules have found so far.
+        reasons: One reason for each problem that the rules have found so far.
     """
 
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
@@ -42,7 +42,7 @@ class PlanningContext:
         self.leader_counts = leader_counts(view)
         # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
         # node names as whole words anywhere in a line.
-        self.reasons: list[str] = []
+        self.reasons: list[Reason | str] = []
         # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
         self.live_nodes = [
             node.node for node in view.nodes if node.running and self.is_alive(node.node)
@@ -261,5 +261,6 @@ class PlanningContext:
         """Return the step if no time is left to wait, and otherwise announce it."""
         if seconds <= 0:
             return step
-        self.reasons.append(f"in {seconds:.0f}{PLANNED_MARKER}{describe(step)}")
+        fields = {"seconds": f"{seconds:.0f}", "step": describe(step)}
+        self.reasons.append(Reason(ReasonKind.PLANNED_STEP, fields))
         return None

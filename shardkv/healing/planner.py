@@ -33,13 +33,19 @@ from shardkv.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.preconditions import objections
 from shardkv.healing.step_types import HealingStep, describe
+from shardkv.protocol.admin import Reason
 
 
 class Plan(NamedTuple):
-    """The next step, if any, and one line for each problem that the planner found."""
+    """The next step, if any, and one reason for each problem that the planner found."""
 
     step: HealingStep | None
-    reasons: tuple[str, ...]
+    findings: tuple[Reason | str, ...]
+
+    @property
+    def reasons(self) -> tuple[str, ...]:
+        """The findings as sentences."""
+        return tuple(map(str, self.findings))
 
 
 def plan(view: ClusterView, policy: HealPolicy) -> Plan:

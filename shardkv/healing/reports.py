@@ -6,7 +6,7 @@ from shardkv.diagnosis.replication import under_replication_warning
 from shardkv.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.healing.context import PlanningContext
 from shardkv.limits import COPIES
-from shardkv.protocol.admin import AT_RISK_MARKER
+from shardkv.protocol.admin import Reason, ReasonKind
 from shardkv.util.text import group_name
 
 
@@ -77,7 +77,7 @@ def report_colocated(context: PlanningContext, group: GroupView) -> None:
         return  # With fewer replicas, their number is the real problem.
     if risk := context.avoidable_risk([member.node for member in group.voters]):
         where, nodes = risk
-        context.reasons.append(
-            f"{group_name(group.gid)}{AT_RISK_MARKER}{where} is lost: {' and '.join(nodes)} share "
-            "that failure domain, but the replicas could be spread out"
-        )
+        shared = f"{' and '.join(nodes)} share that failure domain"
+        cause = f"{shared}, but the replicas could be spread out"
+        fields = {"group": group_name(group.gid), "domain": where, "cause": cause}
+        context.reasons.append(Reason(ReasonKind.AT_RISK, fields))

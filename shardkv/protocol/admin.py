@@ -20,8 +20,10 @@ no group state and clients send them too. Raft heartbeats reach only nodes that 
 `admin.status` lists every shard, which takes 1 ms to decode.
 """
 
+import re
 import types
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from enum import Enum
 from functools import cache, partial
 from typing import (
     Any,
@@ -461,15 +463,6 @@ BEAT: Final = "admin.beat"
 BEAT_2: Final = "admin.beat2"
 """Like `BEAT`, plus the node's load and location. Older nodes lack it and are sent `BEAT`."""
 HEALTH: Final = "admin.health"
-# Wire format: clients search the controller leader's report for it (`HealthReport.planned_steps`).
-PLANNED_MARKER: Final = " s it will "
-"""The marker of a sentence in `HealthReport.why` that announces a future step."""
-# Wire format: clients search the controller leader's report for it (`HealthReport.at_risk`).
-AT_RISK_MARKER: Final = " stops if "
-"""The marker of a sentence in `HealthReport.why` about a group that is needlessly at risk.
-
-The loss of a single failure domain would stop such a group.
-"""
 # Wire format: clients search the controller leader's report for them (`blocked_repairs`).
 BLOCKED_MARKERS: Final = (
     " cannot replace ",
@@ -593,6 +586,39 @@ class BalanceReport(NamedTuple):
     notes: tuple[str, ...]  # the next step and its reason, or why no step can help
 
 
+class ReasonKind(Enum):
+    """The kinds of the planner's reasons that programs act on, each with its sentence.
+
+    Wire format: reports carry only sentences, because versions up to 0.4.0 reject further fields.
+    Older readers search them for " s it will " and " stops if ", so these fragments must stay. In
+    the other direction, `fields_of` reads the sentences of every release. Nothing else parses them.
+    """
+
+    PLANNED_STEP = "in {seconds} s it will {step}"
+    AT_RISK = "{group} stops if {domain} is lost: {cause}"  # although it could be spread out
+
+    def fields_of(self, reason: "Reason | str") -> Mapping[str, str]:
+        """Return the fields of a reason or received sentence, or none if it has another kind."""
+        if isinstance(reason, Reason):
+            return reason.fields if reason.kind is self else {}
+        found = re.fullmatch(self.value.replace("{", "(?P<").replace("}", ">.*?)"), reason, re.S)
+        return found.groupdict() if found else {}
+
+    def among(self, reasons: Iterable["Reason | str"]) -> tuple[str, ...]:
+        """Return the sentences of the reasons that have this kind."""
+        return tuple([str(reason) for reason in reasons if self.fields_of(reason)])
+
+
+class Reason(NamedTuple):
+    """A finding of the planner, which `str` renders. One that only people read is a plain `str`."""
+
+    kind: ReasonKind
+    fields: Mapping[str, str]
+
+    def __str__(self) -> str:
+        return self.kind.value.format_map(self.fields)
+
+
 class HealthReport(NamedTuple):
     """The cluster's health and the self-healing plan, as reported by the controller's leader."""
 
@@ -608,12 +634,12 @@ class HealthReport(NamedTuple):
     @property
     def planned_steps(self) -> tuple[str, ...]:
         """The next step, and the steps that will follow unless the situation changes."""
-        return (*filter(None, [self.step]), *(line for line in self.why if PLANNED_MARKER in line))
+        return (*filter(None, [self.step]), *ReasonKind.PLANNED_STEP.among(self.why))
 
     @property
     def at_risk(self) -> tuple[str, ...]:
         """One sentence for each group that the loss of one failure domain would needlessly stop."""
-        return tuple([line for line in self.why if AT_RISK_MARKER in line])
+        return ReasonKind.AT_RISK.among(self.why)
 
     def blocked_repairs(self, group: str) -> list[str]:
         """Return the reasons why the group with this `group_name` cannot get a replica or shard."""

@@ -19,7 +19,6 @@ from shardkv.healing.step_types import (
     AbortChange,
     MoveReplica,
 )
-from shardkv.protocol.admin import AT_RISK_MARKER
 from tests.support.instant_cluster import InstantCluster
 from tests.support.planner_views import cluster, group, member, node
 
@@ -183,7 +182,7 @@ def test_planner_warns_of_avoidable_quorum_loss_on_zone_failure(
     for three in combinations(where, 3):
         found = plan(cluster(*nodes, group(1, three[0], " ".join(three))), POLICY).reasons
 
-        warned = [line for line in found if AT_RISK_MARKER in line]
+        warned = [line for line in found if " stops if " in line]
         assert bool(warned) == (stops(three) and not must), (three, found)
 
 
