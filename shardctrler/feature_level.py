@@ -7,19 +7,17 @@ It is stored in a reserved directory record, as the replication factors are
 
 from typing import Final
 
-from raft.types import GroupId
 from shardctrler.commands import RestoreConfig
-from shardctrler.replication_factor import RECOVERY_MARKER_GID
-from shardctrler.types import RETIRED, Directory, GroupRecord, View
+from shardctrler.reserved_gids import Reserved, write_command
+from shardctrler.types import Directory, View
 
-_LEVEL: Final = GroupId(RECOVERY_MARKER_GID + 64)
 _LOWEST: Final = 1
 
 
 def cluster_level(directory: Directory) -> int:
     """Return the recorded level, or the lowest one if none was recorded."""
-    record = directory.groups.get(_LEVEL)
-    return _LOWEST if record is None else record.version
+    level = Reserved.FEATURE_LEVEL.read(directory)
+    return _LOWEST if level is None else level
 
 
 def raise_level_command(view: View, level: int) -> RestoreConfig:
@@ -29,7 +27,6 @@ def raise_level_command(view: View, level: int) -> RestoreConfig:
     an existing record only if the directory is unchanged, but it adds a new record in any case. The
     first command therefore only creates the record, at the lowest level.
     """
-    config, directory = view
-    record = GroupRecord(RETIRED, level if _LEVEL in directory.groups else _LOWEST, ())
-    groups = {**directory.groups, _LEVEL: record}
-    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
+    exists = Reserved.FEATURE_LEVEL.read(view.directory) is not None
+    record = Reserved.FEATURE_LEVEL.record(level if exists else _LOWEST)
+    return write_command(view, {**view.directory.groups, **record})

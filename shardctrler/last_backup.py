@@ -5,30 +5,19 @@ Each is stored in a reserved directory record, as the replication factors are
 preserved by controller replicas of every version. A restore drops it.
 """
 
-from typing import Final
-
-from raft.types import GroupId
 from shardctrler.commands import RestoreConfig
-from shardctrler.replication_factor import RECOVERY_MARKER_GID
-from shardctrler.types import RETIRED, Directory, GroupRecord, View
-
-_LAST_BACKUP: Final = GroupId(RECOVERY_MARKER_GID + 128)
-_LAST_POINT: Final = GroupId(RECOVERY_MARKER_GID + 129)
+from shardctrler.reserved_gids import Reserved, write_command
+from shardctrler.types import Directory, View
 
 
 def last_backup_time(directory: Directory) -> int:
     """Return the recorded time in seconds since the epoch, or 0 if there is none."""
-    return _recorded(directory, _LAST_BACKUP)
+    return Reserved.LAST_BACKUP.read(directory) or 0
 
 
 def last_point_time(directory: Directory) -> int:
     """Like `last_backup_time`, but count only the points of continuous backups."""
-    return _recorded(directory, _LAST_POINT)
-
-
-def _recorded(directory: Directory, gid: GroupId) -> int:
-    record = directory.groups.get(gid)
-    return 0 if record is None else record.version
+    return Reserved.LAST_POINT.read(directory) or 0
 
 
 def record_backup_command(
@@ -39,15 +28,8 @@ def record_backup_command(
     An earlier time replaces a later one. Otherwise a single reading of a wrong clock could hide
     missing backups for years.
     """
-    config, directory = view
-    gids = (_LAST_BACKUP, _LAST_POINT) if is_point else (_LAST_BACKUP,)
-    if all(_recorded(directory, gid) == seconds for gid in gids):
+    kinds = (Reserved.LAST_BACKUP, Reserved.LAST_POINT) if is_point else (Reserved.LAST_BACKUP,)
+    if all((kind.read(view.directory) or 0) == seconds for kind in kinds):
         return None
-    # `RestoreConfig` keeps all others.
-    groups = dict.fromkeys(gids, GroupRecord(RETIRED, seconds, ()))
-    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
-
-
-def is_backup_record_command(command: RestoreConfig) -> bool:
-    """Return whether a command was built by `record_backup_command`."""
-    return list(command.view.directory.groups) in ([_LAST_BACKUP], [_LAST_BACKUP, _LAST_POINT])
+    records = Reserved.LAST_BACKUP.record(seconds)
+    return write_command(view, records | (Reserved.LAST_POINT.record(seconds) if is_point else {}))

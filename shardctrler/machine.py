@@ -69,7 +69,7 @@ from shardctrler.commands import (
 )
 from shardctrler.rebalance import balance, move
 from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
-from shardctrler.replication_factor import RECOVERY_MARKER_GID, is_metadata_record
+from shardctrler.reserved_gids import Reserved, is_metadata_record
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,
@@ -574,7 +574,7 @@ def rewrite_restored_rows(
             rows.delete(key)
             # Writing these records skipped versions, so the version cannot show whether a recovery
             # completed. Store an explicit marker instead (`recovery_marker.py`).
-            marker_key = b"g" + _NUMBER.pack(RECOVERY_MARKER_GID)
+            marker_key = b"g" + _NUMBER.pack(Reserved.RECOVERY_MARKER.gid())
             rows.put(marker_key, encode_group(GroupRecord(RETIRED, 0, ())))
             continue
         info = groups.get(gid, GroupInfo(RETIRED, ()))

@@ -6,10 +6,10 @@ such records without interpreting them, so controller replicas of different vers
 and a cluster can be rolled back. A new kind of command would stop the older replicas instead.
 
 ====================================  =========================================================
-gid                                   version
+gid (`Reserved`)                      version
 ====================================  =========================================================
-2**62                                 1, once nodes emptied by an older release are recorded
-2**62 + 1 + 60 bits of SHA-256(name)  revision * 8 + `NodeState`
+`STATES_MIGRATED`                     1, once nodes emptied by an older release are recorded
+`NODE_STATE` + 60-bit SHA-256(name)   revision * 8 + `NodeState`
 ====================================  =========================================================
 
 A record cannot name its node as a member, because older versions would then refuse to forget the
@@ -28,9 +28,10 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import RestoreConfig
+from shardctrler.reserved_gids import Reserved, write_command
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
-_MIGRATED: Final = GroupId(2**62)
+_MIGRATED: Final = Reserved.STATES_MIGRATED.gid()
 _HASH_BITS: Final = 60
 _CODES: Final = 8
 
@@ -98,7 +99,7 @@ def set_states_command(
     Args:
         migrated: Also record that the migration is complete.
     """
-    config, directory = view
+    directory = view.directory
     registered = {_record_gid(node) for node in directory.nodes}
     wanted = {gid: NodeState.ACTIVE for gid in directory.groups if gid > _MIGRATED}
     wanted = {gid: state for gid, state in wanted.items() if gid not in registered}
@@ -111,27 +112,13 @@ def set_states_command(
             revision = 1 if before is None else before.version // _CODES + 1
             records[gid] = GroupRecord(RETIRED, revision * _CODES + state.value, ())
     if migrated and not is_migrated(directory):
-        records[_MIGRATED] = GroupRecord(RETIRED, 1, ())
-    if not records:
-        return None
-    return RestoreConfig(View(config, Directory(directory.version, records, directory.nodes)))
-
-
-def states_set_by(command: RestoreConfig) -> dict[str, NodeState] | None:
-    """Return the states that a command sets for registered nodes.
-
-    Return None if the command was not built by `set_states_command`.
-    """
-    directory = command.view.directory
-    if not directory.groups or min(directory.groups) < _MIGRATED:
-        return None
-    states = states_in(directory)
-    return {node: state for node, state in states.items() if record_of(directory, node) is not None}
+        records |= Reserved.STATES_MIGRATED.record(1)
+    return write_command(view, records) if records else None
 
 
 def _record_gid(node: str) -> GroupId:
     digest = int.from_bytes(sha256(node.encode()).digest()[:8], "big")
-    return GroupId(_MIGRATED + 1 + (digest >> (64 - _HASH_BITS)))
+    return Reserved.NODE_STATE.gid(digest >> (64 - _HASH_BITS))
 
 
 def _decode_state(record: GroupRecord | None) -> NodeState:

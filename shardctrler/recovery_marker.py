@@ -16,8 +16,8 @@ skips more numbers, which are plentiful.
 
 from typing import Final
 
-from shardctrler.replication_factor import RECOVERY_MARKER_GID, is_metadata_record
-from shardctrler.types import RETIRED, Directory, GroupRecord
+from shardctrler.reserved_gids import Reserved, is_metadata_record
+from shardctrler.types import Directory
 
 VERSIONS_SKIPPED: Final = 2**20
 """Number of directory versions skipped when an earlier state is restored, because a node that has
@@ -27,7 +27,7 @@ seen a later version would ignore an earlier one.
 
 def with_recovery_marker(directory: Directory, recoveries: int) -> Directory:
     """Return the directory with a marker that recovery number `recoveries` is complete."""
-    marker = {RECOVERY_MARKER_GID: GroupRecord(RETIRED, recoveries, ())}
+    marker = Reserved.RECOVERY_MARKER.record(recoveries)
     return Directory(directory.version, {**directory.groups, **marker}, directory.nodes)
 
 
@@ -35,9 +35,9 @@ def has_recovery_marker(directory: Directory, recoveries: int) -> bool:
     """Return whether the latest of `recoveries` recoveries is known to be complete."""
     if recoveries == 0:
         return True
-    marker = directory.groups.get(RECOVERY_MARKER_GID)
+    marker = Reserved.RECOVERY_MARKER.read(directory)
     if marker is not None:
-        return marker.version >= recoveries
+        return marker >= recoveries
     has_metadata = any(map(is_metadata_record, directory.groups))
     return not has_metadata and directory.version // VERSIONS_SKIPPED >= recoveries
 

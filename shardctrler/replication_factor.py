@@ -17,19 +17,11 @@ values.
 """
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from raft.types import GroupId
 from shardctrler.commands import RestoreConfig
-from shardctrler.types import RETIRED, Directory, GroupRecord, View
-
-_DEFAULT_GID: Final = GroupId(2**32)
-"""The gid of the record with the default for all groups.
-
-The override for group `gid` is at `_DEFAULT_GID + 1 + gid`, starting with the controller's.
-"""
-RECOVERY_MARKER_GID: Final = GroupId(2**34)
-"""The gid of the recovery marker (`recovery_marker.py`), above all replication factor records."""
+from shardctrler.reserved_gids import Reserved, write_command
+from shardctrler.types import Directory, View
 
 
 class ReplicationFactors(NamedTuple):
@@ -46,28 +38,14 @@ class ReplicationFactors(NamedTuple):
 
 def replication_factors_in(directory: Directory) -> ReplicationFactors:
     """Return the replication factors stored in the directory."""
-    default = directory.groups.get(_DEFAULT_GID)
-    overrides = {
-        int(gid - _DEFAULT_GID - 1): record.version
-        for gid, record in directory.groups.items()
-        if _DEFAULT_GID < gid < RECOVERY_MARKER_GID and record.version
-    }
-    return ReplicationFactors(default.version if default is not None else 0, overrides)
-
-
-def is_metadata_record(gid: GroupId) -> bool:
-    """Return whether a directory record holds metadata instead of describing a group."""
-    return gid >= _DEFAULT_GID
+    overrides = {gid: n for gid, n in Reserved.GROUP_FACTOR.read_all(directory).items() if n}
+    return ReplicationFactors(Reserved.DEFAULT_FACTOR.read(directory) or 0, overrides)
 
 
 def set_replication_factors_command(view: View, factors: ReplicationFactors) -> RestoreConfig:
     """Return the command that replaces the view's replication factors with `factors`."""
     before = replication_factors_in(view.directory)
-    numbers = {_DEFAULT_GID: factors.default} | {
-        GroupId(_DEFAULT_GID + 1 + gid): factors.overrides.get(gid, 0)
-        for gid in (*before.overrides, *factors.overrides)
-    }
-    records = {gid: GroupRecord(RETIRED, number, ()) for gid, number in numbers.items()}
-    config, directory = view
-    groups = {**directory.groups, **records}
-    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
+    groups = {**view.directory.groups, **Reserved.DEFAULT_FACTOR.record(factors.default)}
+    for gid in (*before.overrides, *factors.overrides):
+        groups |= Reserved.GROUP_FACTOR.record(factors.overrides.get(gid, 0), gid)
+    return write_command(view, groups)

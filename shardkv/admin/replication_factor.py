@@ -18,11 +18,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from shardctrler.client import ControllerClient
 from shardctrler.growth import auto_grow_enabled
-from shardctrler.replication_factor import (
-    ReplicationFactors,
-    is_metadata_record,
-    replication_factors_in,
-)
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.reserved_gids import is_metadata_record
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator

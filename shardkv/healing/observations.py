@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from raft.types import GroupId
 from shardctrler.growth import auto_grow_enabled, is_filling
 from shardctrler.node_states import NodeState
-from shardctrler.replication_factor import is_metadata_record
+from shardctrler.reserved_gids import is_metadata_record
 from shardctrler.types import CONTROLLER, RETIRED, ShardConfig, View
 from shardkv.admin.replica_placement import Place, place_of
 from shardkv.diagnosis.replication import desired_replication

@@ -1,10 +1,11 @@
 """The directory records that hold metadata: their IDs and bytes are a stored format."""
 
 from hashlib import sha256
+from itertools import combinations
 
 import pytest
 
-from raft.types import NodeId
+from raft.types import GroupId, NodeId
 from shardctrler.codec import encode_group
 from shardctrler.commands import Request, RestoreConfig, encode_command
 from shardctrler.feature_level import raise_level_command
@@ -13,7 +14,9 @@ from shardctrler.last_backup import record_backup_command
 from shardctrler.node_states import NodeState, set_states_command
 from shardctrler.recovery_marker import with_recovery_marker
 from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.reserved_gids import Reserved, is_metadata_record
 from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardkv.protocol.fields import GID_MAX
 
 EMPTY = View(first_config(4), Directory(7, {}, {NodeId("n1"): NodeAddresses("n1:1", "n1:2")}))
 
@@ -86,3 +89,20 @@ def test_metadata_is_stored_as_released_versions_store_it(name: str) -> None:
     logged = encode_command(Request(1, 1, 1, command))
 
     assert (rows, sha256(logged).hexdigest()[:16]) == STORED[name]
+
+
+def test_reserved_ranges_do_not_overlap() -> None:
+    for one, other in combinations(Reserved.__members__.values(), 2):
+        assert one.value.stop <= other.value.start or other.value.stop <= one.value.start
+
+
+def test_reserved_ranges_lie_between_real_groups_and_the_largest_stored_integer() -> None:
+    assert not is_metadata_record(GroupId(GID_MAX))
+    for kind in Reserved:
+        assert is_metadata_record(kind.gid()) and kind.value.stop <= 2**63
+
+
+def test_indexed_ranges_hold_their_largest_index() -> None:
+    assert Reserved.GROUP_FACTOR.gid(GID_MAX) in Reserved.GROUP_FACTOR.value
+    assert Reserved.FILLING.gid(GID_MAX) in Reserved.FILLING.value
+    assert Reserved.NODE_STATE.gid(2**60 - 1) in Reserved.NODE_STATE.value

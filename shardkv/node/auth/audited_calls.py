@@ -17,8 +17,10 @@ from shardctrler import commands
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
-from shardctrler.last_backup import is_backup_record_command
-from shardctrler.node_states import states_set_by
+from shardctrler.growth import auto_grow_enabled
+from shardctrler.node_states import record_of, state_of
+from shardctrler.reserved_gids import Reserved
+from shardctrler.types import View
 from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
 from shardkv.access.tokens import TOKEN_SCHEME, parse_token
@@ -34,6 +36,13 @@ NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
 _OMITTED_FIELDS: Final = ("boot", "uuid")
 _BACKUP_METHODS: Final = (backups.OPEN, backups.DONE, backups.POINT_DONE)
+_RECORD_TEXTS: Final = {
+    Reserved.DEFAULT_FACTOR: "set the default replication factor to {number}",
+    Reserved.GROUP_FACTOR: "set the replication factor of group {index} to {number}",
+    Reserved.RECOVERY_MARKER: "record controller recovery {number} as complete",
+    Reserved.AUTO_GROW: "turn auto-grow {grow}",
+    Reserved.FEATURE_LEVEL: "set the feature level to {number}",
+}
 
 
 class AuditedCalls:
@@ -130,6 +139,7 @@ class _AuditedPeer:
 
     async def _call_audited(self, method: str, handler: CallHandler, body: bytes) -> bytes:
         before = self._authenticator.users.table if self._authenticator.has_table else OPEN
+        view = self._authenticator.controller_view()
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
             response = await handler(body)
@@ -138,7 +148,7 @@ class _AuditedPeer:
             outcome = None if refused.code == "UNAVAILABLE" else refused.message
             raise
         finally:
-            if outcome is not None and (what := describe_call(method, body, before)):
+            if outcome is not None and (what := describe_call(method, body, before, view)):
                 audit_event = self._audit_event._replace(what=what)
                 self._authenticator.audit.done(
                     "backup" if method in _BACKUP_METHODS else "change",
@@ -156,25 +166,26 @@ def _command_outcome(response: bytes) -> str | None:
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
 
 
-def describe_call(method: str, body: bytes, before: UserTable) -> str:
+def describe_call(method: str, body: bytes, before: UserTable, view: View | None) -> str:
     """Describe a call in `AUDITED`. Return "" for routine node traffic and undecodable requests.
 
     Args:
         before: The user table before the call.
+        view: The controller's state before the call, if known.
     """
     try:
         if (request := RPCS[method].request) is not None:
             return f"{method} {_describe_fields(admin.decode(request, body))}".rstrip()
         command = commands.decode_command(body)
         if isinstance(command, commands.Request):
-            return _describe_change(command.change, before)
+            return _describe_change(command, before, view)
         return ""
     except (admin.BadAdmin, BadConfig, StopReplica):
         return ""  # the call was rejected as malformed
 
 
-def _describe_change(change: commands.Change, before: UserTable) -> str:
-    match change:
+def _describe_change(request: commands.Request, before: UserTable, view: View | None) -> str:
+    match change := request.change:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
         case commands.UpdateMembers():
@@ -188,16 +199,8 @@ def _describe_change(change: commands.Change, before: UserTable) -> str:
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
-        case commands.RestoreConfig() if (states := states_set_by(change)) is not None:
-            each = (f"{node} {state.name.lower()}" for node, state in states.items())
-            return f"node states: {', '.join(each) or 'no registered node is affected'}"
-        case commands.RestoreConfig() if is_backup_record_command(change):
-            return ""  # a consequence of `backup.done`
-        case commands.RestoreConfig(view):
-            return (
-                f"publish or adopt configuration {view.config.number}, or set replication factors "
-                "or auto-grow"
-            )
+        case commands.RestoreConfig(after):  # Only a recovery sends no `expect`.
+            return _describe_restore(view, after, "adopt" if request.expect is None else "publish")
         case commands.Recover(gid, _, _, member):
             return f"recover group {gid} on {member.node}"
         case commands.Abandon(gid):
@@ -208,6 +211,30 @@ def _describe_change(change: commands.Change, before: UserTable) -> str:
             return f"leave {' '.join(map(str, gids))}"
         case commands.Move(shard, gid):
             return f"move shard {shard} to group {gid}"
+
+
+def _describe_restore(before: View | None, after: View, verb: str) -> str:
+    """Describe a `RestoreConfig` by comparison, because most of them repeat the whole directory."""
+    new, number = after.directory, after.config.number
+    if min(new.groups, default=0) >= Reserved.STATES_MIGRATED.gid():
+        nodes = [node for node in new.nodes if record_of(new, node) is not None]
+        each = (f"{node} {state_of(new, node).name.lower()}" for node in nodes)
+        return f"node states: {', '.join(each) or 'no registered node is affected'}"
+    if list(new.groups) == [Reserved.LAST_BACKUP.gid(), Reserved.LAST_POINT.gid()]:
+        return ""  # routine for a continuous backup
+    if list(new.groups) == [Reserved.LAST_BACKUP.gid()]:
+        return f"record backup time {Reserved.LAST_BACKUP.read(new)}"
+    if before is None:
+        return f"publish or adopt configuration {number}, or change its settings"
+    old, grow = before.directory, "on" if auto_grow_enabled(new) else "off"
+    changes = [] if number == before.config.number else [f"{verb} configuration {number}"]
+    for kind, text in _RECORD_TEXTS.items():
+        for index, value in kind.read_all(new).items():
+            stored = kind.read(old, index)
+            # A command based on an older directory only adds records (`replication_factor.py`).
+            if value != (stored or 0) and (stored is None or new.version >= old.version):
+                changes.append(text.format(index=index, number=value or "unset", grow=grow))
+    return "; ".join(changes) or f"keep configuration {number} and its settings"
 
 
 def _describe_fields(request: Any) -> str:
