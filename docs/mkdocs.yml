@@ -78,6 +78,7 @@ nav:
       - design/backups.md
       - design/interfaces.md
       - design/deletions.md
+      - design/compatible-encodings.md
       - optimizations.md
       - testing.md
   - MIT 6.5840 labs:
