@@ -50,7 +50,6 @@ from shardctrler.errors import (
     Unavailable,
     error_of,
 )
-from shardctrler.growth import set_auto_grow_command
 from shardctrler.node_states import NodeState, set_states_command
 from shardctrler.protocol import (
     ACCESS,
@@ -354,6 +353,8 @@ class ControllerClient:
 
     async def set_auto_grow(self, enabled: bool, *, timeout: float | None = None) -> None:
         """Enable or disable automatic scale-out to new nodes. See `growth.py`."""
+        from shardctrler.growth import set_auto_grow_command  # Most clients never need it.
+
         await self.update_metadata(lambda view: set_auto_grow_command(view, enabled), timeout)
 
     async def update_metadata(

@@ -16,8 +16,7 @@ _LOWEST: Final = 1
 
 def cluster_level(directory: Directory) -> int:
     """Return the recorded level, or the lowest one if none was recorded."""
-    level = Reserved.FEATURE_LEVEL.read(directory)
-    return _LOWEST if level is None else level
+    return Reserved.FEATURE_LEVEL.read(directory) or _LOWEST
 
 
 def raise_level_command(view: View, level: int) -> RestoreConfig:

@@ -185,7 +185,7 @@ def describe_call(method: str, body: bytes, before: UserTable, view: View | None
 
 
 def _describe_change(request: commands.Request, before: UserTable, view: View | None) -> str:
-    match change := request.change:
+    match request.change:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
         case commands.UpdateMembers():
