@@ -236,7 +236,8 @@ def test_a_cordoned_node_keeps_its_replica_when_its_disk_is_full():
     model = model_of("n1 n2 n3 n4", data_gib=96, n3=100)
     model.states["n3"] = NodeState.CORDONED
 
-    step, reasons = plan(model.view(), HealPolicy())
+    found = plan(model.view(), HealPolicy())
+    step, reasons = found.step, found.reasons
 
     assert not isinstance(step, MoveReplica)
     assert any(line.endswith("run `shardkv ctl replace 1:n3 n4`") for line in reasons)
@@ -432,7 +433,8 @@ def test_a_former_member_that_cannot_take_replicas_causes_no_group(facts, spares
     view = model.view()
     nodes = tuple(one._replace(**facts) if one.node == "n6" else one for one in view.nodes)
 
-    step, reasons = plan(replace(view, nodes=nodes), HealPolicy())
+    found = plan(replace(view, nodes=nodes), HealPolicy())
+    step, reasons = found.step, found.reasons
 
     assert step is None
     assert "if that is permanent, run `shardkv ctl " in reasons[-1]

@@ -56,9 +56,10 @@ def test_a_plan_is_announced_until_there_are_enough_samples() -> None:
     model = settled(6)
     model.measurements = Measurements(load=(tenants(model, 2),), seconds_left=70)
 
-    step, (line,) = plan(model.view(), POLICY)
+    found = plan(model.view(), POLICY)
+    (line,) = found.reasons
 
-    assert step is None
+    assert found.step is None
     assert line == "in 70 s it will move shard 32 to group 2: n1 has 2.00 times the mean load"
 
 

@@ -72,7 +72,8 @@ def test_a_group_stays_if_a_replica_has_held_a_shard():
 
 
 def test_a_group_stays_until_its_nodes_are_upgraded():
-    step, reasons = planned(STUCK, 1e6, volume=None)
+    found = planned(STUCK, 1e6, volume=None)
+    step, reasons = found.step, found.reasons
 
     assert step is None
     assert reasons[-1].endswith("n2 runs an older version; finish the upgrade")
