@@ -15,17 +15,9 @@ from typing import Final
 
 import pytest
 
-ROOT: Final = Path(__file__).parents[1]
+from tests.support.source_tree import LAYERS, MAY_IMPORT, sources
 
-MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
-    "raft": frozenset(),
-    "labrpc": frozenset(),
-    "shardctrler": frozenset({"raft", "labrpc"}),
-    "shardkv": frozenset({"raft", "labrpc", "shardctrler"}),
-    "simulator": frozenset({"raft", "labrpc", "shardctrler", "shardkv"}),
-    "labs": frozenset({"raft", "labrpc", "shardctrler", "shardkv", "simulator"}),
-}
-"""The packages that each package may import. `raft` and `labrpc` are independent of each other."""
+ROOT: Final = Path(__file__).parents[1]
 
 ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "plyvel": ("raft/disk/leveldb*.py",),
@@ -130,20 +122,6 @@ FORBIDDEN_MODULES_ON_SIMULATED_PATH: Final = frozenset({"secrets", "uuid"})
 FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "input"})
 
 
-LAYERS: Final = (
-    ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules
-    ("protocol", "settings"),
-    ("access", "diagnosis", "interchange"),
-    ("client", "statemachine"),
-    ("datadir", "server"),
-    ("admin", "migration"),
-    ("backup", "healing", "hinted_handoff", "recovery", "verify"),
-    ("node",),
-    ("http", "redis", "api"),  # "api" is `shardkv`, `shardkv.aio`, `shardkv.sync` and the like
-    ("process",),
-    ("cli",),
-)
-"""The subpackages of `shardkv/`, lowest layer first. Each may import only from lower layers."""
 SERVER_ONLY: Final = (
     "shardkv/node/",
     "labrpc/grpc/server.py",
@@ -157,16 +135,6 @@ classes only to meet one is harder to read."""
 PACKAGE_OF_MODULE: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
     ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "api"
 )
-
-
-def sources(*packages: str) -> list[str]:
-    """Return the sorted paths of these packages' Python files, relative to the repository root."""
-    return sorted(
-        path.relative_to(ROOT).as_posix()
-        for package in packages
-        for path in (ROOT / package).rglob("*.py")
-        if not path.name.endswith(("_pb2.py", "_pb2_grpc.py"))
-    )
 
 
 SOURCES: Final = tuple(sources(*MAY_IMPORT))

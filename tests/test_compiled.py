@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_architecture import MAY_IMPORT, sources
+from tests.support.source_tree import MAY_IMPORT, sources
 
 ROOT: Final = Path(__file__).parents[1]
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)

@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_architecture import LAYERS, MAY_IMPORT, sources
+from tests.support.source_tree import LAYERS, MAY_IMPORT, sources
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = sorted(

@@ -15,17 +15,6 @@ MUTATION_TESTS: Final = (
 )
 """These import other tests on purpose: they inject a bug and check that a given test fails."""
 
-EXCEPTIONS: Final = {
-    "tests/simulation/test_large_transactions.py": {
-        "test_backup_transactions",
-        "test_range_delete",
-        "test_transactions",
-    },
-    "tests/test_compiled.py": {"test_architecture"},
-    "tests/test_pages_name_files.py": {"test_architecture"},
-}
-"""The remaining imports of test files. Do not add to them."""
-
 
 def imported_test_modules(source: str) -> set[str]:
     """Return the names starting with `test_` that the source imports or imports from."""
@@ -50,7 +39,7 @@ def test_no_file_imports_from_a_test_file() -> None:
         ):
             found[path] = imported
 
-    assert found == EXCEPTIONS, "move shared code to a module in tests/support/"
+    assert found == {}, "move shared code to a module in tests/support/"
 
 
 @pytest.mark.parametrize(

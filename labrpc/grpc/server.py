@@ -205,7 +205,7 @@ class GrpcServer:
                 return await _batching_server(settings, calls_max)
             except _NoBatching as reason:
                 self._slow_path_warning = (
-                    f"typed gRPC calls are three to four times slower because {reason}; "
+                    f"typed gRPC calls are slower because {reason}; "
                     "upgrade shardkv, or install the grpcio version that its constraints.txt names"
                 )
                 log.warning("%s", self._slow_path_warning, exc_info=reason.__cause__)

@@ -60,7 +60,7 @@ def test_states_are_set_shown_authorized_and_audited(tmp_path: Path) -> None:
 
         def audited() -> bool:
             logs = "".join(path.read_text() for path in cluster.data.glob("*/audit.log"))
-            return any(
+            return "turn auto-grow off" in logs and any(
                 "node states: n2 active, n5 active" in line and "ops" in line
                 for line in logs.splitlines()
             )

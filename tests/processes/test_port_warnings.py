@@ -43,6 +43,6 @@ def test_idle_connections_leave_room_for_operators_who_are_warned(tmp_path, is_t
         assert status.status == 0, status
         warnings = "\n".join(json.loads(status.out)["warnings"])
         assert "n1: a gRPC port has reached its limit of 202 connections" in warnings
-        assert ("n1: typed gRPC calls are three to four times slower" in warnings) is not is_tested
+        assert ("n1: typed gRPC calls are slower" in warnings) is not is_tested
         assert cluster.cli("backup", str(tmp_path / "backup")).status == 0
         wait_for(lambda: "its limit of 202 connections" in cluster.logs(), "the warning in the log")

@@ -26,10 +26,10 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster
-from tests.simulation.test_backup_transactions import take_backups
-from tests.simulation.test_range_delete import disrupt
-from tests.simulation.test_transactions import transferred, unlocked
+from tests.support.disruptions import disrupt
 from tests.support.older_nodes import run_as_older
+from tests.support.simulated_backups import take_backups
+from tests.support.simulated_transactions import transferred, unlocked
 
 PATIENT = 300.0
 KEYS = [b"key %d" % number for number in range(24)]

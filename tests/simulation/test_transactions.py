@@ -29,7 +29,6 @@ from tests.support.simulated_transactions import (
     ONE,
     TWO,
     transferred,
-    unlocked,  # noqa: F401 - test_large_transactions.py imports it from here
 )
 
 T = TypeVar("T")

@@ -1,0 +1,42 @@
+"""The packages of the source tree, and the order in which they may import each other."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[2]
+
+MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
+    "raft": frozenset(),
+    "labrpc": frozenset(),
+    "shardctrler": frozenset({"raft", "labrpc"}),
+    "shardkv": frozenset({"raft", "labrpc", "shardctrler"}),
+    "simulator": frozenset({"raft", "labrpc", "shardctrler", "shardkv"}),
+    "labs": frozenset({"raft", "labrpc", "shardctrler", "shardkv", "simulator"}),
+}
+"""The packages that each package may import. `raft` and `labrpc` are independent of each other."""
+
+LAYERS: Final = (
+    ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules
+    ("protocol", "settings"),
+    ("access", "diagnosis", "interchange"),
+    ("client", "statemachine"),
+    ("datadir", "server"),
+    ("admin", "migration"),
+    ("backup", "healing", "hinted_handoff", "recovery", "verify"),
+    ("node",),
+    ("http", "redis", "api"),  # "api" is `shardkv`, `shardkv.aio`, `shardkv.sync` and the like
+    ("process",),
+    ("cli",),
+)
+"""The subpackages of `shardkv/`, lowest layer first. Each may import only from lower layers."""
+
+
+def sources(*packages: str) -> list[str]:
+    """Return the sorted paths of these packages' Python files, relative to the repository root."""
+    return sorted(
+        path.relative_to(ROOT).as_posix()
+        for package in packages
+        for path in (ROOT / package).rglob("*.py")
+        if not path.name.endswith(("_pb2.py", "_pb2_grpc.py"))
+    )
