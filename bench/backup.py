@@ -23,8 +23,8 @@ from typing import Final
 from bench.cluster import PROGRAM, Running, cluster
 from bench.measuring import cpu_seconds, memory_megabytes, save
 from bench.stores import KEYS, VALUE_BYTES, run
-from shardkv.backup.history import catalog
-from shardkv.backup.history.targets import LocalTarget
+from shardkv.cluster.backup.history import catalog
+from shardkv.cluster.backup.history.targets import LocalTarget
 
 IN_FLIGHT: Final = 100
 EVERY_SECONDS: Final = 10

@@ -25,8 +25,8 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardConfig
 from shardkv import aio
-from shardkv.admin.operator import Operator
 from shardkv.client.discovery import find_cluster
+from shardkv.cluster.admin.operator import Operator
 from shardkv.protocol.admin import leader_of
 from shardkv.routing import SlotRouting
 

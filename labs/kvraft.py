@@ -37,12 +37,12 @@ from shardctrler.types import (
 from shardkv.client.clerk import TIMEOUT_SECONDS_MAX
 from shardkv.client.clerk import Clerk as StoreClerk
 from shardkv.errors import OutcomeUnknown, VersionMismatch
-from shardkv.migration.driver import MigrationDriver
-from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.group import GroupServer
-from shardkv.server.group_machine import GroupStateMachine
-from shardkv.server.service import StoreService
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.migration.driver import MigrationDriver
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.server.service import StoreService
+from shardkv.group.statemachine.store_machine import StoreMachine
 
 NSHARDS: Final = 1
 PRODUCTION: Final = RaftConfig()

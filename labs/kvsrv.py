@@ -24,7 +24,7 @@ from labrpc.sim.labnet import Handler, LabEnd, LabServer
 from labs.kv import NO_KEY, Err, Read
 from raft.disk.overlay import Overlay
 from raft.host.sessions import RecordedResult, SequenceCheck, SessionTable, digest
-from shardkv.statemachine.rows import decode_row, encode_row, row_version
+from shardkv.group.statemachine.rows import decode_row, encode_row, row_version
 
 GET, PUT, APPEND, OPEN = "KVServer.Get", "KVServer.Put", "KVServer.Append", "KVServer.Open"
 DATA, SESSIONS, BEFORE = b"d", b"t", b"b"

@@ -58,15 +58,15 @@ from shardctrler.types import (
     ShardId,
     View,
 )
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.server.service import StoreService
+from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import Chunk, Configure, Drop, Freeze, Install, cursor_counter
 from shardkv.protocol.migration import PullRequest
-from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.group import GroupServer
-from shardkv.server.group_machine import GroupStateMachine
-from shardkv.server.service import StoreService
-from shardkv.statemachine.phases import SETTLED_PHASES, Phase
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code, CopyId
 
 FREEZE: Final = "ShardGrp.FreezeShard"

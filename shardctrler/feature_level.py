@@ -2,7 +2,7 @@
 
 It is stored in a reserved directory record, as the replication factors are
 (`replication_factor.py`), so that controller replicas of every version can apply the change.
-`shardkv/server/cluster_level.py` decides when it rises.
+`shardkv/group/server/cluster_level.py` decides when it rises.
 """
 
 from typing import Final

@@ -18,7 +18,7 @@ c, u64 number        a configuration
 g, u64 gid           a `GroupRecord`, including for groups that have left
 n, node              a `NodeAddresses`
 a                    the user table, an `Access`
-o                    a restored cluster's origin (`shardkv/backup/ancestry.py`)
+o                    a restored cluster's origin (`shardkv/cluster/backup/ancestry.py`)
 s...                 the session table
 ===================  ====================================================
 """

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from shardkv.client.blocking_watches import Watch
     from shardkv.client.discovery import ClusterMismatch
     from shardkv.client.engine.read_session import ReadSession
+    from shardkv.client.interchange.rows import ExportResult, ImportResult, MalformedFile
     from shardkv.client.listing import ListPage
     from shardkv.client.recipes.blocking_cache import Cache
     from shardkv.client.recipes.blocking_files import FileReader, Files, FileWriter
@@ -112,7 +113,6 @@ if TYPE_CHECKING:
         NoSuchFile,
         NotAFile,
     )
-    from shardkv.interchange.rows import ExportResult, ImportResult, MalformedFile
     from shardkv.protocol.commands import IdempotencyKey
     from shardkv.protocol.lists import Listed, ListEntry
     from shardkv.settings.tls import TlsFiles
@@ -205,7 +205,7 @@ __all__ += ["FileDamaged", "FileError", "FileExists", "FileNotWritten", "FileRep
 __all__ += ["NoSuchFile", "NotAFile"]
 _provided_by("shardkv.file_errors")
 __all__ += ["ExportResult", "ImportResult", "MalformedFile"]
-_provided_by("shardkv.interchange.rows")
+_provided_by("shardkv.client.interchange.rows")
 __all__ += ["IdempotencyKey"]
 _provided_by("shardkv.protocol.commands")
 __all__ += ["ListEntry"]

@@ -2,8 +2,9 @@
 
 `Consistency` describes the levels. The names from quorum-based stores are accepted as aliases for
 the level with the same guarantee: `one` is stale, and `quorum` and `all` are linearizable. With
-hinted handoff (`shardkv/hinted_handoff/`), `one` also returns the hinted writes on the client's
-node. A write with `all` also waits for every responsive voter (`shardkv/server/replica_waits.py`).
+hinted handoff (`shardkv/node/hinted_handoff/`), `one` also returns the hinted writes on the
+client's node. A write with `all` also waits for every responsive voter
+(`shardkv/group/server/replica_waits.py`).
 
 `docs/data-model.md` explains which level to choose. `raft/core/reads.py` and
 `raft/host/staleness.py` explain why the reads are correct.

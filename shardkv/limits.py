@@ -113,7 +113,7 @@ A full chunk must still be stored as a large value (`raft/disk/large_values.py`)
 through the log's tables, whose compactions delay clients more than the chunks do.
 """
 MOVE_BUDGET_PERCENT: Final = 15
-"""The default share of a busy node's time for moving data (`shardkv/server/move_budget.py`)."""
+"""The default share of a busy node's time for moving data (`group/server/move_budget.py`)."""
 COPIES_MAX: Final = 4
 """Number of concurrent incoming shards on a node at which no group starts an additional one."""
 COPY_BYTES_PER_SECOND: Final = 64 * MIB

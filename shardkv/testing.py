@@ -21,11 +21,11 @@ from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
 from shardkv import sync
-from shardkv.admin.cluster_init import ClusterOptions, group_specs, prepare_cluster
-from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
-from shardkv.admin.operator import Operator
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.operations import TIMEOUT_SECONDS
+from shardkv.cluster.admin.cluster_init import ClusterOptions, group_specs, prepare_cluster
+from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
+from shardkv.cluster.admin.operator import Operator
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.admin import leader_of

@@ -14,9 +14,9 @@ from raft.host.snapshot_stream import SnapshotChunk
 from raft.ports import Reader
 from raft.types import GroupId, Index, Membership
 from shardctrler.types import ShardId
-from shardkv.statemachine.rows import CHANGES, COPIES, copy_prefix
-from shardkv.statemachine.shard import live_prefixes
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.group.statemachine.shard import live_prefixes
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.observer import Observer
 
 LAST_KEY: Final = b"\xff" * 8

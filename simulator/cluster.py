@@ -26,11 +26,11 @@ from shardctrler.client import ControllerClient
 from shardctrler.commands import JoiningGroup
 from shardctrler.types import CONTROLLER, GroupMember, ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.server.cluster_level import record_first_level
-from shardkv.server.group import GroupServer
-from shardkv.statemachine.phases import SETTLED_PHASES, Phase
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.group.server.cluster_level import record_first_level
+from shardkv.group.server.group import GroupServer
+from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.checkers import RaftInvariants
 from simulator.node import CLUSTER, DATA, LOG, PROMISES, SimNode
 from simulator.observer import Observer

@@ -13,9 +13,9 @@ the state machine.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from shardkv.group.statemachine import execution
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Commit, Op
 from shardkv.protocol.files import is_head
-from shardkv.statemachine import execution
 from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]

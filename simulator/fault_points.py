@@ -31,12 +31,12 @@ from raft.host.sender import FrameSender
 from raft.types import Entry, EntryId, Index
 from shardctrler.client import ControllerClient
 from shardctrler.types import View
-from shardkv.migration.driver import MigrationDriver
+from shardkv.group.migration.driver import MigrationDriver
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.transfer_source import TransferSource
 from shardkv.protocol.kv import Frame, Reply, Status
 from shardkv.protocol.migration import PullReply, PullRequest, TakeoverReply, TakeoverRequest
-from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import TransferSource
 from shardkv.types import Code
 from simulator.cluster import SimCluster, SimNode
 

@@ -18,11 +18,11 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.observations import AVOID_SECONDS
 from shardkv.errors import ShardKVError
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.observations import AVOID_SECONDS
 from simulator.cluster import SimCluster
 from simulator.operator import Operator
 

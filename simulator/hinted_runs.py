@@ -23,10 +23,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.hinted_handoff.rows import decode_hints
+from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS
+from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.routing import SlotRouting
-from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
 from simulator.convergence import answer_seconds, check_clean_shutdown
 from simulator.hinted_checker import UNKNOWN_NODE, ClientWrite, HintedWriteChecker

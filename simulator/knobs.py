@@ -11,13 +11,15 @@ from random import Random
 from typing import Final
 
 import raft.host.host
-import shardkv.migration.driver
-import shardkv.server.session_expiry
-import shardkv.server.transfer_source
-import shardkv.server.transfer_throttle
-import shardkv.statemachine.execution
+import shardkv.group.migration.driver
+import shardkv.group.server.session_expiry
+import shardkv.group.server.transfer_source
+import shardkv.group.server.transfer_throttle
+import shardkv.group.statemachine.execution
 from raft.core.config import KIB, MIB, RaftConfig
 from raft.host.host import CompactionConfig
+from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
+from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS
 from shardkv.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
@@ -25,8 +27,6 @@ from shardkv.limits import (
     FREEZE_BYTES,
     VALUE_BYTES_MAX,
 )
-from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
-from shardkv.statemachine.idempotency import AGE_STEP_SECONDS
 
 RAFT_TIMINGS: Final = (
     (0.1, 0.5, 1.0), (0.05, 0.2, 0.5), (0.1, 0.4, 2.0), (0.5, 1.6, 2.0), (0.01, 0.04, 0.1)
@@ -117,21 +117,25 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
     """Patch the knobs that are module constants for the duration of a run."""
     places = (
         (vars(raft.host.host), "HOUSEKEEPING_SECONDS", knobs.housekeeping_seconds),
-        (vars(shardkv.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),
-        (vars(shardkv.migration.driver), "COPIES_MAX", knobs.copies),
-        (vars(shardkv.server.transfer_throttle), "COPIES_MAX", knobs.copies),
-        (vars(shardkv.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
-        (vars(shardkv.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
-        (vars(shardkv.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),
-        (vars(shardkv.statemachine.execution), "VALUE_BYTES_MAX", knobs.value_bytes_max),
-        (vars(shardkv.server.session_expiry), "SESSION_IDLE_SECONDS", knobs.session_idle_seconds),
+        (vars(shardkv.group.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),
+        (vars(shardkv.group.migration.driver), "COPIES_MAX", knobs.copies),
+        (vars(shardkv.group.server.transfer_throttle), "COPIES_MAX", knobs.copies),
+        (vars(shardkv.group.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
+        (vars(shardkv.group.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
+        (vars(shardkv.group.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),
+        (vars(shardkv.group.statemachine.execution), "VALUE_BYTES_MAX", knobs.value_bytes_max),
         (
-            vars(shardkv.server.session_expiry),
+            vars(shardkv.group.server.session_expiry),
+            "SESSION_IDLE_SECONDS",
+            knobs.session_idle_seconds,
+        ),
+        (
+            vars(shardkv.group.server.session_expiry),
             "SURVEY_SECONDS",
             min(SURVEY_SECONDS, knobs.session_idle_seconds / 4),
         ),
         (
-            vars(shardkv.server.session_expiry),
+            vars(shardkv.group.server.session_expiry),
             "AGE_STEP_SECONDS",
             min(AGE_STEP_SECONDS, knobs.session_idle_seconds / 5),
         ),

@@ -29,13 +29,15 @@ from raft.host.tracing import EntryTracer
 from raft.ports import Disk, StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.healer import Healer
+from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.healer import Healer
-from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.hinted_handoff.queue import HintedWriteQueue
+from shardkv.group.server.node_services import NodeServices
+from shardkv.group.statemachine.phases import Phase
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import GroupServices
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import (
     STORAGE,
@@ -46,8 +48,6 @@ from shardkv.protocol.admin import (
     rpc_handler,
 )
 from shardkv.protocol.placement import Volume
-from shardkv.server.node_services import NodeServices
-from shardkv.statemachine.phases import Phase
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
 from simulator.observer import Observer
 from simulator.store_invariants import WatchedMachine
@@ -67,7 +67,7 @@ _HEALING_PROBES: Final = {
     "create": "healing founded groups on new nodes",
     "move": "healing moved a replica further from others",
 }
-"""Probe names by the first word of a healing step (`shardkv.healing.step_types.describe`)."""
+"""Probe names by the first word of a healing step (`describe` in `healing/step_types.py`)."""
 
 
 class NodeEnvironment(Protocol):

@@ -23,15 +23,15 @@ from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, View
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.recovery.abandon_group import AbandonProcedure
+from shardkv.cluster.recovery.abandoned_shards import ShardLosses
+from shardkv.cluster.recovery.assessment import RecoveryRefused
+from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.errors import ShardKVError
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.group.statemachine.phases import SERVING_PHASES
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.admin import BadAdmin
-from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.abandoned_shards import ShardLosses
-from shardkv.recovery.assessment import RecoveryRefused
-from shardkv.recovery.recover_group import RecoveryProcedure
-from shardkv.statemachine.phases import SERVING_PHASES
-from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker, check_clean_shutdown
 from simulator.history import History, Kind

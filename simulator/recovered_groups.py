@@ -14,9 +14,9 @@ from typing import NamedTuple
 from raft.ports import Reader
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardId
+from shardkv.group.statemachine.rows import DATA, copy_prefix, decode_row
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.statemachine.rows import DATA, copy_prefix, decode_row
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer
 from simulator.history import Operation
 from simulator.observer import Observer

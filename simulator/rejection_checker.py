@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from shardctrler.types import ShardId
+from shardkv.group.server.group import GroupServer
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.kv import Frame, Operation, Proposal, Reply
-from shardkv.server.group import GroupServer
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code
 from simulator.observer import Observer
 

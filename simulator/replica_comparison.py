@@ -10,7 +10,7 @@ from typing import Final
 
 from labrpc.transport import Address
 from raft.types import GroupId
-from shardkv.verify.comparison import Comparison, Group, Verifier
+from shardkv.cluster.verify.comparison import Comparison, Group, Verifier
 from simulator.cluster import SimCluster
 
 READ_SECONDS: Final = 60.0

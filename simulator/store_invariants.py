@@ -47,6 +47,21 @@ from labrpc.sim.loop import true_clock
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardConfig, ShardId
+from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
+from shardkv.group.statemachine.rows import (
+    CHANGES,
+    DATA,
+    RECORDS,
+    SESSIONS,
+    ShardRecord,
+    after_prefix,
+    copy_prefix,
+    decode_record,
+    decode_row,
+    record_shard,
+    row_version,
+)
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
     AbandonTransfer,
@@ -80,21 +95,6 @@ from shardkv.protocol.commands import (
     WithShardTimes,
 )
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.phases import SERVING_PHASES, Phase
-from shardkv.statemachine.rows import (
-    CHANGES,
-    DATA,
-    RECORDS,
-    SESSIONS,
-    ShardRecord,
-    after_prefix,
-    copy_prefix,
-    decode_record,
-    decode_row,
-    record_shard,
-    row_version,
-)
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
 from simulator.history import Kind, Operation
 from simulator.observer import Observer

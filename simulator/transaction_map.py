@@ -1,9 +1,9 @@
 """The *map*: a reference model in which every transaction takes effect atomically at commit.
 
-A transaction across groups uses two-phase commit (`shardkv/statemachine/transactions.py`). Each
-shard other than the home shard (coordinator) prepares: it evaluates its checks, locks the keys and
-stores the writes. The home shard then decides, and the participants apply their writes. In the map,
-the writes take effect in all shards at the moment of the decision, and everything afterward is
+A transaction across groups uses two-phase commit (`shardkv/group/statemachine/transactions.py`).
+Each shard other than the home shard (coordinator) prepares: it evaluates its checks, locks the keys
+and stores the writes. The home shard then decides, and the participants apply their writes. In the
+map, the writes take effect in all shards at the moment of the decision, and everything afterward is
 checked against that:
 
 - X1: When a transaction commits, every participant is still prepared, and all of its checks hold in

@@ -31,6 +31,10 @@ from shardkv.errors import (
     Unavailable,
     VersionMismatch,
 )
+from shardkv.group.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
+from shardkv.group.statemachine.rows import copy_prefix, end_of_copy
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.store_machine import ShardCommand
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Command,
@@ -42,10 +46,6 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
-from shardkv.statemachine.rows import copy_prefix, end_of_copy
-from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.store_machine import ShardCommand
 from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
 from simulator.cluster import SimCluster, SimNode
 from simulator.observer import InvariantBroken, Observer

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.transfer_source import TransferSource
+from shardkv.group.statemachine.epochs import is_renewed
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.protocol.migration import PullReply, PullRequest, TakeoverReply, TakeoverRequest
-from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import TransferSource
-from shardkv.statemachine.epochs import is_renewed
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import Code
 from simulator.observer import Observer
 

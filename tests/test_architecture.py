@@ -38,7 +38,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "httptools": ("shardkv/http/server.py",),
     "lupa": ("shardkv/redis/commands/lua.py",),
-    "fsspec": ("shardkv/filesystem.py", "shardkv/backup/history/remote.py"),
+    "fsspec": ("shardkv/filesystem.py", "shardkv/cluster/backup/history/remote.py"),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
     "uvloop": ("shardkv/process/run.py",),
     "socket": ("labrpc/grpc/*", "shardkv/*", "simulator/applications/patches.py"),
@@ -81,11 +81,11 @@ NOT_SIMULATED: Final = (
     "shardkv/util/portable.py",
     "shardkv/process/*",
     "shardkv/cli/*",
-    "shardkv/admin/cluster_init.py",
-    "shardkv/backup/files.py",
-    "shardkv/backup/history/targets.py",
-    "shardkv/backup/replication.py",
-    "shardkv/backup/restore.py",
+    "shardkv/cluster/admin/cluster_init.py",
+    "shardkv/cluster/backup/files.py",
+    "shardkv/cluster/backup/history/targets.py",
+    "shardkv/cluster/backup/replication.py",
+    "shardkv/cluster/backup/restore.py",
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/import_export.py",
@@ -124,7 +124,7 @@ FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "i
 
 SERVER_ONLY: Final = (
     "shardkv/node/",
-    "labrpc/grpc/server.py",
+    "labrpc/grpc/server/server.py",
     "shardkv/settings/yaml_file.py",
     "shardkv/datadir/cluster_file.py",
 )
@@ -192,8 +192,10 @@ def layer_of(path: str) -> tuple[int, str]:
     """Return the layer number and the subpackage of a file in `shardkv/`."""
     parts = path.removesuffix(".py").split("/")
     package = PACKAGE_OF_MODULE.get(parts[1], parts[1])
+    if any((nested := "/".join(parts[1:3])) in packages for packages in LAYERS):
+        package = nested
     found = [at for at, packages in enumerate(LAYERS) if package in packages]
-    single = len(parts) == 2 and not found
+    single = not found and (len(parts) == 2 or parts[2:] == ["__init__"])
     assert found or single, f"{path}: {package} has no layer"
     return (0, "") if single or found == [0] else (found[0], package)
 
@@ -289,7 +291,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 115), ("*", 167)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 115), ("*", 170)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""
@@ -303,7 +305,7 @@ def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
 
     packages = {".".join(name.split(".")[:2]) for name in modules}
     assert "shardkv.client" in packages
-    assert not packages & {"shardkv.statemachine", "shardkv.server", "shardkv.node", "raft.disk"}
+    assert not packages & {"shardkv.group", "shardkv.cluster", "shardkv.node", "raft.disk"}
     assert len(modules) <= modules_max, "`import shardkv` must stay fast"
 
 
@@ -337,13 +339,18 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     packages = {path.rpartition("/")[0] for path in files}
 
     assert libraries == {"grpc", "google", "msgpack", "opentelemetry"}  # The last is optional.
-    assert not packages & {"raft/disk", "shardkv/statemachine", "shardkv/server", "shardkv/http"}
+    assert not packages & {
+        "raft/disk",
+        "shardkv/group/statemachine",
+        "shardkv/group/server",
+        "shardkv/http",
+    }
     assert "shardkv/client" in packages and "raft/core/raft.py" not in files
 
 
 def gateway_violations(source: str, path: str) -> list[str]:
     """Return a gateway module's imports that cross its boundary, including type-only imports."""
-    allowed = {"access", "interchange", "protocol", "redis", "settings", ""}  # "" is layer 0.
+    allowed = {"access", "client/interchange", "protocol", "redis", "settings", ""}  # "": layer 0
     if path == "shardkv/redis/store_client.py":
         allowed.add("client")
     found = []
@@ -508,7 +515,9 @@ def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
             "shardkv/client/clerk.py", "def f():\n import labs.raft", id="a lazy import counts"
         ),
         pytest.param("raft/core/log.py", "import plyvel", id="plyvel outside its module"),
-        pytest.param("shardkv/server/group.py", "import grpc.aio", id="grpc outside its package"),
+        pytest.param(
+            "shardkv/group/server/group.py", "import grpc.aio", id="grpc outside its package"
+        ),
         pytest.param("raft/core/codec.py", "from pickle import loads", id="unpickling"),
         pytest.param(
             "raft/core/raft.py", "from ...shardkv import types", id="a relative import counts"
@@ -522,9 +531,12 @@ def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        ("shardkv/client/clerk.py", "import shardkv.statemachine.store_machine"),
-        ("shardkv/client/clerk.py", "from shardkv.server.service import Service"),
-        ("shardkv/healing/healer.py", "def f():\n from shardkv.recovery import recover_group"),
+        ("shardkv/client/clerk.py", "import shardkv.group.statemachine.store_machine"),
+        ("shardkv/client/clerk.py", "from shardkv.group.server.service import Service"),
+        (
+            "shardkv/cluster/healing/healer.py",
+            "def f():\n from shardkv.cluster.recovery import recover_group",
+        ),
         ("shardkv/limits.py", "from shardkv.settings import table"),
     ],
 )

@@ -55,7 +55,7 @@ EXCEPTIONS: Final = {
         "shardkv/client_environment.py": ["Path().glob"],
     },
     "The path has just been examined, and renaming onto a mount point fails anyway": {
-        "shardkv/backup/files.py": ["directory.is_mount"],
+        "shardkv/cluster/backup/files.py": ["directory.is_mount"],
         "shardkv/datadir/node_directory.py": ["directory.is_mount"],
     },
 }

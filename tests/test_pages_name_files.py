@@ -95,7 +95,7 @@ def test_missing_file_is_detected() -> None:
 def test_package_layers_match_the_architecture_page() -> None:
     page = (ROOT / "docs" / "architecture.md").read_text()
     drawn = {
-        int(layer): set(re.findall(r"`(\w+)`", packages))
+        int(layer): set(re.findall(r"`([\w/]+)`", packages.replace(".", "/")))
         for layer, packages in re.findall(r"(?m)^\| (\d+) \| ([^|]+) \|", page)
     }
 

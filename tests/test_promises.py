@@ -18,11 +18,11 @@ from shardkv import limits
 from shardkv.cli import demo
 from shardkv.client import watch_state
 from shardkv.client.engine import shared_state
+from shardkv.group.server import session_expiry
+from shardkv.group.statemachine import idempotency
 from shardkv.http import limits as http
 from shardkv.node import grpc_kv
 from shardkv.protocol import commands
-from shardkv.server import session_expiry
-from shardkv.statemachine import idempotency
 from shardkv.version import __version__
 from tests.support.makefiles import makefile_text
 from tools import create_venv

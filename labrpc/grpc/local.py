@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Collection
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.grpc.in_flight import ConnectionInFlight, PortClosing, internal_error
-from labrpc.grpc.server import GrpcServer
+from labrpc.grpc.server.in_flight import ConnectionInFlight, PortClosing, internal_error
+from labrpc.grpc.server.server import GrpcServer
 from labrpc.transport import (
     Address,
     CallHandler,

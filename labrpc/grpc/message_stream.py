@@ -10,7 +10,7 @@ import sys
 from collections.abc import Awaitable
 from typing import Any, Protocol
 
-from labrpc.grpc.direct import DirectConnection, MessageCallback
+from labrpc.grpc.direct.direct import DirectConnection, MessageCallback
 from labrpc.grpc.handshake import ProtocolViolation
 
 

@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from labrpc.grpc import green_threads, http2
+from labrpc.grpc import green_threads
 from labrpc.grpc.addresses import UNIX
+from labrpc.grpc.http2 import http2
 from labrpc.grpc.options import Options
 from labrpc.transport import Address
 

@@ -34,7 +34,7 @@ BYTES_PER_SECOND: Final = 125_000_000
 REDIAL_SECONDS: Final = 0.1
 PROBE_SECONDS: Final = (0.005, 0.02)
 """The minimum and maximum time that a process takes to confirm that a peer is down."""
-ACK_SECONDS: Final = 0.06  # as in `labrpc/grpc/liveness.py`
+ACK_SECONDS: Final = 0.06  # as in `labrpc/grpc/client/liveness.py`
 RETRANSMIT_SECONDS_MAX: Final = 1.0
 UNQUEUED_SECONDS_MAX: Final = 0.0005  # shorter transmissions bypass the send queue
 GARBAGE_BYTES_MAX: Final = 8

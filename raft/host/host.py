@@ -278,8 +278,9 @@ class Host:
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         """Make this node's replica the only voter of a recovered group with a new `uuid`.
 
-        The caller must first check that the replica is eligible (`shardkv/recovery/service.py`).
-        The replica is stopped, and `start_replica` restarts it with its new identity.
+        The caller must first check that the replica is eligible
+        (`shardkv/cluster/recovery/service.py`). The replica is stopped, and `start_replica`
+        restarts it with its new identity.
         """
         replica = self.replicas.pop(gid)
         replica.stop("it is being re-created by recovery")

@@ -3,7 +3,7 @@
 A timer cannot tell a dead leader from a busy one, which is why election timeouts are long. The
 leader's kernel can, because it acknowledges data even while the process is busy or paused. When a
 leader's heartbeat is late, the follower therefore probes the leader's machine through the transport
-(`labrpc/grpc/liveness.py`), and reports the leader as down if the machine does not respond.
+(`labrpc/grpc/client/liveness.py`), and reports the leader as down if the machine does not respond.
 
 **Invariant: a leader that is only busy or far away is not reported.** Silence alone never causes a
 report, and the probe allows for the round-trip time. A network outage does cause one if it swallows

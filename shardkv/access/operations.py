@@ -21,7 +21,7 @@ a record  read any prefix      check its version
 None of these operations modifies a chunk or makes it expire sooner. A record tells the garbage
 collector which chunks to expire, so an existing record may be replaced only by a user who may write
 the file that *it* names. That check, and finding the file that a chunk belongs to, require reading
-a row, so `shardkv/server/authorization.py` performs them.
+a row, so `shardkv/group/server/authorization.py` performs them.
 """
 
 from collections.abc import Sequence
@@ -111,7 +111,7 @@ def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> N
                 if not (keeps and is_chunk_key(key)):
                     require_permission(permissions, WRITE, key)
         case OpenSession() | OpenSessionFor() | Finish() | ResolveOutcome() | ForgetOutcomes():
-            pass  # these have no keys; `shardkv/server/authorization.py` checks their sessions
+            pass  # these have no keys; `group/server/authorization.py` checks their sessions
         case _:
             assert_never(command)
     if not permissions.reads:  # a user without any key permission must not append to a log

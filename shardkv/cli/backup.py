@@ -14,14 +14,6 @@ import click
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.admin.cluster_init import NODES_MAX, REPLICAS_MAX
-from shardkv.backup import files, retention
-from shardkv.backup.completion import report_completion
-from shardkv.backup.create import BackupCreator
-from shardkv.backup.history.catalog import EVERY_SECONDS_MAX
-from shardkv.backup.history.times import EXAMPLES
-from shardkv.backup.manifest import Manifest
-from shardkv.backup.snapshot_file import settle_files
 from shardkv.cli.backup_settings import fetch_settings, report
 from shardkv.cli.connection import connect_controller
 from shardkv.cli.hinted_writes import backup_warnings
@@ -36,6 +28,14 @@ from shardkv.cli.request import (
     print_json,
     run,
 )
+from shardkv.cluster.admin.cluster_init import NODES_MAX, REPLICAS_MAX
+from shardkv.cluster.backup import files, retention
+from shardkv.cluster.backup.completion import report_completion
+from shardkv.cluster.backup.create import BackupCreator
+from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
+from shardkv.cluster.backup.history.times import EXAMPLES
+from shardkv.cluster.backup.manifest import Manifest
+from shardkv.cluster.backup.snapshot_file import settle_files
 from shardkv.limits import MIB
 from shardkv.util.backoff import RateLimit
 
@@ -379,7 +379,7 @@ def restore(
     depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
     copy each node's directory there and start `shardkv auto` as usual.
     """
-    from shardkv.backup.restore import RestoreOptions, restore_to
+    from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 
     retention.check_single_backup(directory)
     restored = restore_to(

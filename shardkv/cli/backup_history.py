@@ -21,25 +21,31 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.process import error_text
 from raft.errors import DataUnusable, StorageFailed
 from raft.ports import Disk
-from shardkv.backup import files
-from shardkv.backup.cluster import ClusterAccess
-from shardkv.backup.history import catalog, errors, replay
-from shardkv.backup.history.catalog import EVERY_SECONDS_MAX, GAP_SECONDS, Point, Series, Summary
-from shardkv.backup.history.follower import Follower
-from shardkv.backup.history.remote import RemoteTarget
-from shardkv.backup.history.segments import SERIES_NAME, RangeDelete
-from shardkv.backup.history.series_writer import SLOW_SECONDS, Environment, with_deadline
-from shardkv.backup.history.targets import LocalTarget, Target
-from shardkv.backup.history.times import format_time, parse_time
-from shardkv.backup.manifest import NAME as MANIFEST
-from shardkv.backup.manifest import Manifest
-from shardkv.backup.retention import check_single_backup, is_url
-from shardkv.backup.rows import BackupDamaged
 from shardkv.cli.backup_settings import fetch_settings, report
 from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
 from shardkv.cli.hinted_writes import backup_warnings
 from shardkv.cli.request import Request, print_json, run
+from shardkv.cluster.backup import files
+from shardkv.cluster.backup.cluster import ClusterAccess
+from shardkv.cluster.backup.history import catalog, errors, replay
+from shardkv.cluster.backup.history.catalog import (
+    EVERY_SECONDS_MAX,
+    GAP_SECONDS,
+    Point,
+    Series,
+    Summary,
+)
+from shardkv.cluster.backup.history.follower import Follower
+from shardkv.cluster.backup.history.remote import RemoteTarget
+from shardkv.cluster.backup.history.segments import SERIES_NAME, RangeDelete
+from shardkv.cluster.backup.history.series_writer import SLOW_SECONDS, Environment, with_deadline
+from shardkv.cluster.backup.history.targets import LocalTarget, Target
+from shardkv.cluster.backup.history.times import format_time, parse_time
+from shardkv.cluster.backup.manifest import NAME as MANIFEST
+from shardkv.cluster.backup.manifest import Manifest
+from shardkv.cluster.backup.retention import check_single_backup, is_url
+from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.limits import MIB
 from shardkv.util.backoff import RateLimit
 from shardkv.util.text import quoted, text_fields

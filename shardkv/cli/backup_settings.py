@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 import click
 
-from shardkv.backup.cluster import CALL_SECONDS
 from shardkv.cli.connection import ClusterConnection
 from shardkv.cli.hinted_writes import prefixes_of
+from shardkv.cluster.backup.cluster import CALL_SECONDS
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus

@@ -4,8 +4,6 @@ from functools import partial
 
 import click
 
-from shardkv.admin.compaction import NodeCompaction, compact_nodes, compaction_report
-from shardkv.admin.registration import wait_until_known
 from shardkv.cli.connection import ClusterConnection, connect_cluster
 from shardkv.cli.request import (
     Request,
@@ -14,6 +12,8 @@ from shardkv.cli.request import (
     print_progress,
     run,
 )
+from shardkv.cluster.admin.compaction import NodeCompaction, compact_nodes, compaction_report
+from shardkv.cluster.admin.registration import wait_until_known
 from shardkv.errors import Unavailable
 from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.util.text import byte_size

@@ -16,10 +16,6 @@ from shardctrler.commands import Change, Leave, Move
 from shardctrler.growth import auto_grow_enabled
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
-from shardkv.admin import configuration
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.registration import wait_until_registered
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.options import Switch
@@ -35,6 +31,10 @@ from shardkv.cli.request import (
     print_result,
     run,
 )
+from shardkv.cluster.admin import configuration
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.configuration import GID_MAX
+from shardkv.cluster.admin.registration import wait_until_registered
 from shardkv.diagnosis.replication import desired_replication
 from shardkv.diagnosis.survey import call_all
 from shardkv.protocol.admin import leader_of

@@ -13,7 +13,7 @@ from random import SystemRandom
 from typing import Any, NamedTuple, TypeVar
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address

@@ -40,10 +40,10 @@ from labrpc.grpc.transport import GrpcTransport
 from raft import file_checks
 from raft.host.background import cancel_and_wait
 from shardkv import aio
-from shardkv.admin.operator import Operator
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.admin.operator import Operator
 from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError

@@ -17,10 +17,10 @@ import click
 from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
-from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.failures import refused
 from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.cluster.admin.replication_factor import spare_node_advice
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.controller_reports import fetch_report
 from shardkv.diagnosis.shard_availability import describe_unserved

@@ -1,8 +1,8 @@
 """`shardkv export`: write keys to a checksummed export, or to CSV, JSON Lines or JSON.
 
-`shardkv/interchange/native.py` describes the checksummed format. Such an export appears atomically.
-It is written under a temporary name, fsynced, and then given its final name unless that name
-exists. All of these steps use the directory descriptor that was opened at the start, so later
+`shardkv/client/interchange/native.py` describes the checksummed format. Such an export appears
+atomically. It is written under a temporary name, fsynced, and then given its final name unless that
+name exists. All of these steps use the directory descriptor that was opened at the start, so later
 changes to the path have no effect. Paths that contain `..` are rejected.
 
 The destination can also be standard output, a pipe or a device, which receives the lines directly.
@@ -30,9 +30,7 @@ from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import ReadOptions, read_options, single_option
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
-from shardkv.errors import Unavailable
-from shardkv.file_errors import IsAFile, NoSuchFile, NotAFile
-from shardkv.interchange.native import (
+from shardkv.client.interchange.native import (
     FORMAT,
     FORMAT_WITH_TTLS,
     KIND,
@@ -40,9 +38,11 @@ from shardkv.interchange.native import (
     canonical_line,
     starts_with_header,
 )
-from shardkv.interchange.omissions import Omission, is_plain, warnings_for
-from shardkv.interchange.rows import ExportResult
-from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, json_line
+from shardkv.client.interchange.omissions import Omission, is_plain, warnings_for
+from shardkv.client.interchange.rows import ExportResult
+from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, json_line
+from shardkv.errors import Unavailable
+from shardkv.file_errors import IsAFile, NoSuchFile, NotAFile
 from shardkv.limits import MIB
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import ListEntry
@@ -355,8 +355,8 @@ async def _open_cluster(
 
 @contextlib.asynccontextmanager
 async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
-    from shardkv.backup.reader import BackupReader
-    from shardkv.backup.retention import check_single_backup
+    from shardkv.cluster.backup.reader import BackupReader
+    from shardkv.cluster.backup.retention import check_single_backup
 
     check_single_backup(directory)
     with BackupReader(directory) as backup:

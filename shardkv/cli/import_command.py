@@ -29,12 +29,12 @@ from shardkv.cli.file_transfer import (
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.client.interchange.native import ExportRows, read_export, starts_with_header
+from shardkv.client.interchange.omissions import Omission, warnings_for
+from shardkv.client.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
+from shardkv.client.interchange.source import Source, check_export, open_rereadable
+from shardkv.client.interchange.writers import WRITERS
 from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
-from shardkv.interchange.native import ExportRows, read_export, starts_with_header
-from shardkv.interchange.omissions import Omission, warnings_for
-from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.interchange.source import Source, check_export, open_rereadable
-from shardkv.interchange.writers import WRITERS
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import Version
 from shardkv.util.text import shown

@@ -1,8 +1,8 @@
 """Summaries of node liveness and request counters. This module performs no I/O.
 
 A node is ALIVE if it responds. An unresponsive node is DEAD if the controller leader, which polls
-every node once per second, has declared it dead (`shardkv/healing/cluster_view.py`), and SUSPECT
-otherwise. The terms therefore mean the same here, in `ctl plan` and in the web UI. If the
+every node once per second, has declared it dead (`shardkv/cluster/healing/cluster_view.py`), and
+SUSPECT otherwise. The terms therefore mean the same here, in `ctl plan` and in the web UI. If the
 controller has no leader, the node is SUSPECT, because only the connection to it may be broken.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
-from shardkv.healing.cluster_view import Health
+from shardkv.cluster.healing.cluster_view import Health
 from shardkv.protocol.admin import HealthReport, NodeLoad
 
 ALIVE: Final = "ALIVE"

@@ -11,10 +11,6 @@ import click
 
 from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import Directory
-from shardkv.admin.cordons import states_after_cordon, states_after_uncordon
-from shardkv.admin.drain import Drain
-from shardkv.admin.registration import wait_until_registered
-from shardkv.admin.replica_moves import title
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff
 from shardkv.cli.replicas import MOVE_SECONDS, print_dry_run
@@ -28,6 +24,10 @@ from shardkv.cli.request import (
     print_progress,
     run,
 )
+from shardkv.cluster.admin.cordons import states_after_cordon, states_after_uncordon
+from shardkv.cluster.admin.drain import Drain
+from shardkv.cluster.admin.registration import wait_until_registered
+from shardkv.cluster.admin.replica_moves import title
 
 _nodes_argument = click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
 

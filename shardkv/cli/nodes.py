@@ -15,20 +15,6 @@ import click
 
 from labrpc.errors import Refused
 from raft import file_checks
-from shardkv.admin.cluster_init import (
-    BASE_PORT_DEFAULT,
-    GROUPS_MAX,
-    HOST,
-    NODES_DEFAULT,
-    NODES_MAX,
-    PORT_STEP,
-    REPLICAS_DEFAULT,
-    REPLICAS_MAX,
-    SHARDS_DEFAULT,
-    ClusterOptions,
-    local_joined_nodes,
-    preview_cluster,
-)
 from shardkv.cli.failures import refused
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import (
@@ -43,6 +29,20 @@ from shardkv.client_environment import (
     ENDPOINTS_VARIABLE,
     find_cluster_file,
     parse_endpoints,
+)
+from shardkv.cluster.admin.cluster_init import (
+    BASE_PORT_DEFAULT,
+    GROUPS_MAX,
+    HOST,
+    NODES_DEFAULT,
+    NODES_MAX,
+    PORT_STEP,
+    REPLICAS_DEFAULT,
+    REPLICAS_MAX,
+    SHARDS_DEFAULT,
+    ClusterOptions,
+    local_joined_nodes,
+    preview_cluster,
 )
 from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.membership import known_membership
@@ -562,9 +562,9 @@ async def _query_cluster(
 ) -> tuple[DiscoveredCluster, dict[str, str]]:
     """Query the cluster with the new node's credentials instead of a user login."""
     from labrpc.grpc.transport import GrpcTransport
-    from shardkv.admin.auth_setup import check_join_auth
     from shardkv.cli.connection import discover_at, fetch_statuses
     from shardkv.cli.hinted_writes import prefixes_of
+    from shardkv.cluster.admin.auth_setup import check_join_auth
     from shardkv.diagnosis.survey import call_all
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()

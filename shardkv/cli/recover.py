@@ -14,9 +14,6 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
-from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.cordons import check_targets
-from shardkv.admin.registration import wait_until_registered
 from shardkv.cli.connection import connect_controller, fetch_statuses
 from shardkv.cli.failures import Exit, Failure, refused
 from shardkv.cli.request import (
@@ -29,21 +26,24 @@ from shardkv.cli.request import (
     print_result,
     run,
 )
-from shardkv.errors import Unavailable as GroupUnavailable
-from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.recovery import SurvivingReplica
-from shardkv.recovery import controller_history, lost_shards
-from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.abandoned_shards import ShardLosses
-from shardkv.recovery.assessment import (
+from shardkv.cluster.admin.configuration import GID_MAX
+from shardkv.cluster.admin.cordons import check_targets
+from shardkv.cluster.admin.registration import wait_until_registered
+from shardkv.cluster.recovery import controller_history, lost_shards
+from shardkv.cluster.recovery.abandon_group import AbandonProcedure
+from shardkv.cluster.recovery.abandoned_shards import ShardLosses
+from shardkv.cluster.recovery.assessment import (
     Assessment,
     RecoveryRefused,
     choose_survivor,
     describe_assessment,
 )
-from shardkv.recovery.controller_history import MissedChanges
-from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes
-from shardkv.recovery.recover_group import RecoveryProcedure, check_history
+from shardkv.cluster.recovery.controller_history import MissedChanges
+from shardkv.cluster.recovery.lost_shards import ForgottenShard, ShardOutcomes
+from shardkv.cluster.recovery.recover_group import RecoveryProcedure, check_history
+from shardkv.errors import Unavailable as GroupUnavailable
+from shardkv.protocol.admin import NodeStatus
+from shardkv.protocol.recovery import SurvivingReplica
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:

@@ -10,10 +10,6 @@ from typing import Final, NamedTuple
 
 import click
 
-from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.registration import wait_until_registered
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange, title
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.failures import refused
 from shardkv.cli.hinted_writes import pending_on_disk
@@ -31,6 +27,10 @@ from shardkv.cli.request import (
     print_result,
     run,
 )
+from shardkv.cluster.admin.configuration import GID_MAX
+from shardkv.cluster.admin.registration import wait_until_registered
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange, title
 from shardkv.diagnosis.health_checks import POLL_SECONDS, wait_until_healthy
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.util.text import quoted

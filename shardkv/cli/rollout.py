@@ -17,15 +17,6 @@ import click
 from labrpc.transport import Address
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.node_states import state_of
-from shardkv.admin.cordons import states_after_cordon
-from shardkv.admin.operator import MembersRefused
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.rollout import (
-    Observation,
-    StatefulSet,
-    check_removal,
-    rollout_findings,
-)
 from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
@@ -44,6 +35,15 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.client.discovery import ClusterMismatch
+from shardkv.cluster.admin.cordons import states_after_cordon
+from shardkv.cluster.admin.operator import MembersRefused
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.rollout import (
+    Observation,
+    StatefulSet,
+    check_removal,
+    rollout_findings,
+)
 from shardkv.diagnosis.ask_nodes import views_of
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.diagnosis.health_checks import wait_until_healthy

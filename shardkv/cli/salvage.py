@@ -17,8 +17,8 @@ from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
-from shardkv.hinted_handoff.queue import HintedWriteQueue
-from shardkv.hinted_handoff.replicas import Replicas
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
+from shardkv.node.hinted_handoff.replicas import Replicas
 from shardkv.util.text import quoted
 
 SALVAGE_SECONDS: Final = 600.0

@@ -14,7 +14,6 @@ import click
 from click.core import ParameterSource
 
 from raft.errors import DataUnusable
-from shardkv.admin.cluster_init import REPLICAS_MAX
 from shardkv.cli.nodes import (
     config_option,
     groups_option,
@@ -25,6 +24,7 @@ from shardkv.cli.nodes import (
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import BoundedInt, PathType, display_path
 from shardkv.client_environment import parse_endpoints
+from shardkv.cluster.admin.cluster_init import REPLICAS_MAX
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values

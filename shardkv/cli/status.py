@@ -22,7 +22,6 @@ from rich.text import Text
 
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
-from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import ClusterConnection, ask_responding, connect_cluster
 from shardkv.cli.explain import disk_problems, health_json
 from shardkv.cli.failures import Failure, refused
@@ -42,6 +41,7 @@ from shardkv.cli.node_health import (
     totals_json,
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.cluster.admin.replication_factor import spare_node_advice
 from shardkv.diagnosis.balance import (
     activity_json,
     balance_json,

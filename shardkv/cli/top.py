@@ -34,10 +34,10 @@ from shardkv.cli.explain import fetch_health_report
 from shardkv.cli.failures import Failure
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
+from shardkv.cluster.healing.cluster_view import Health
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
 from shardkv.diagnosis.shard_availability import SERVED
 from shardkv.diagnosis.survey import call_all
-from shardkv.healing.cluster_view import Health
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
 from shardkv.protocol.monitoring import PROGRESS, NodeProgress

@@ -6,10 +6,10 @@ import time
 import click
 
 from shardkv.access.table import StoredSecret, UserIndex
-from shardkv.admin.users import LastUsed, UserAdmin, require_user
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Request, print_json
 from shardkv.cli.users import operator_options, print_table, query_users, utc_text
+from shardkv.cluster.admin.users import LastUsed, UserAdmin, require_user
 
 
 @click.command(

@@ -28,8 +28,6 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
 from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserTable
 from shardkv.access.tokens import Credential
-from shardkv.admin import users as edits
-from shardkv.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
 from shardkv.cli.connection import ClusterConnection, connect_controller
 from shardkv.cli.failures import Exit, Failure, refused, usage_error
 from shardkv.cli.login import (
@@ -52,6 +50,8 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.client.credentials import read_token_file
+from shardkv.cluster.admin import users as edits
+from shardkv.cluster.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
 from shardkv.datadir.cluster_file import sync_directory
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients

@@ -7,13 +7,13 @@ from typing import Any, Final
 
 import click
 
-from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.replica_moves import groups_of, title
 from shardkv.cli.connection import connect_cluster
 from shardkv.cli.request import BoundedInt, Request, cluster_options_with_timeout, print_json, run
+from shardkv.cluster.admin.configuration import GID_MAX
+from shardkv.cluster.admin.replica_moves import groups_of, title
+from shardkv.cluster.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
-from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3

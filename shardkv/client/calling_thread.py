@@ -23,7 +23,7 @@ Invariants:
   number is never used again.
 - **A session has one user at a time.** The thread either gives it back or hands it to the engine,
   never both. An interrupt at the wrong moment loses the session, and the engine opens another.
-- **A late reply never answers another call.** See `labrpc/grpc/blocking.py`.
+- **A late reply never answers another call.** See `labrpc/grpc/client/blocking.py`.
 
 Nothing here takes a lock, so a signal handler may call the client in the middle of a call.
 """
@@ -65,7 +65,7 @@ from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, Row, Version
 
 if TYPE_CHECKING:
-    from labrpc.grpc.blocking_pool import BlockingPool
+    from labrpc.grpc.client.blocking_pool import BlockingPool
 
 THREADS_MAX: Final = 8
 """While more threads than this are in a call, all of them use the engine.

@@ -98,6 +98,7 @@ from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.bulk import PutRow
+    from shardkv.client.interchange.rows import ExportResult, ImportResult
     from shardkv.client.key_range import KeyRange
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
@@ -108,7 +109,6 @@ if TYPE_CHECKING:
     from shardkv.client.views.async_view import View
     from shardkv.client.views.codecs import Codec
     from shardkv.client.watches import Watch
-    from shardkv.interchange.rows import ExportResult, ImportResult
 
 __all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller", "Store"]
 
@@ -1468,7 +1468,7 @@ class Store(metaclass=WithMovedMembers):
         """
         with fork_safe():
             from shardkv.client.import_export import import_file
-            from shardkv.interchange.rows import ImportOptions
+            from shardkv.client.interchange.rows import ImportOptions
 
         fields = key_field, value_field, ttl_field
         skips = skip_empty_keys, skip_incomplete, if_absent

@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Transport
 from raft import file_checks

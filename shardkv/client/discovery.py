@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_info
+from labrpc.grpc.client.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait

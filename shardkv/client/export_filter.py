@@ -2,9 +2,9 @@
 
 from collections import Counter
 
+from shardkv.client.interchange.omissions import Omission, omission_of
+from shardkv.client.interchange.redis_segments import home_of_key, parse_head
 from shardkv.client.stores import RowClassifier
-from shardkv.interchange.omissions import Omission, omission_of
-from shardkv.interchange.redis_segments import home_of_key, parse_head
 from shardkv.protocol.lists import ListEntry
 
 

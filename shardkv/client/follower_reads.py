@@ -1,8 +1,8 @@
 """Sends a blocking client's gets to a follower while their group's leader is saturated.
 
-A follower read is linearizable too (`shardkv/server/reads.py`), so the caller sees no difference.
-It is not the default, because a leader with CPU time to spare serves the gets of many clients with
-one round of heartbeats, and its state is always up to date.
+A follower read is linearizable too (`shardkv/group/server/reads.py`), so the caller sees no
+difference. It is not the default, because a leader with CPU time to spare serves the gets of many
+clients with one round of heartbeats, and its state is always up to date.
 
 A saturated leader says so in its replies. The client then picks one of the group's members at
 random, which may be the leader, and reads from it for `SPREAD_SECONDS`. After that it returns to
@@ -33,7 +33,7 @@ from shardkv.protocol.reads import (
 from shardkv.types import Row
 
 if TYPE_CHECKING:
-    from labrpc.grpc.blocking import BlockingConnection
+    from labrpc.grpc.client.blocking import BlockingConnection
 
 SPREAD_SECONDS: Final = 1.0
 """How long a client reads from the member that it has picked."""

@@ -1,4 +1,4 @@
-"""Move rows between a store and the files that `shardkv/interchange/` reads and writes.
+"""Move rows between a store and the files that `shardkv/client/interchange/` reads and writes.
 
 Files are read and written in a worker thread, so that they do not block the event loop.
 """
@@ -19,24 +19,24 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.import_pacing import ImportPacer
-from shardkv.client.recipes.files import Files
-from shardkv.client.row_import import ImportStore, RowImporter
-from shardkv.client.stores import ExportSource
-from shardkv.client.txn.ttl_client import NO_TTL
-from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
-from shardkv.file_errors import IsAFile
-from shardkv.interchange import native
-from shardkv.interchange.omissions import Omission, is_plain, warnings_for
-from shardkv.interchange.redis_segments import parse_head
-from shardkv.interchange.rows import (
+from shardkv.client.interchange import native
+from shardkv.client.interchange.omissions import Omission, is_plain, warnings_for
+from shardkv.client.interchange.redis_segments import parse_head
+from shardkv.client.interchange.rows import (
     ExportResult,
     ImportOptions,
     ImportResult,
     MalformedFile,
     Record,
 )
-from shardkv.interchange.source import CheckedExport, Source, check_export, open_rereadable
-from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
+from shardkv.client.interchange.source import CheckedExport, Source, check_export, open_rereadable
+from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
+from shardkv.client.recipes.files import Files
+from shardkv.client.row_import import ImportStore, RowImporter
+from shardkv.client.stores import ExportSource
+from shardkv.client.txn.ttl_client import NO_TTL
+from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
+from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
 from shardkv.protocol.export_pages import KnownTtlRow
 from shardkv.protocol.files import is_head

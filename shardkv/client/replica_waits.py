@@ -1,7 +1,7 @@
 """The client's side of `consistency="all"`: waiting until the voters have stored a write.
 
-`shardkv/server/replica_waits.py` has the invariant. A wait follows its shards through failovers and
-migrations.
+`shardkv/group/server/replica_waits.py` has the invariant. A wait follows its shards through
+failovers and migrations.
 """
 
 import asyncio

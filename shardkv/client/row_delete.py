@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListOptions, ReadArguments
 from shardkv.client.selection import select
@@ -30,7 +31,6 @@ from shardkv.client.stores import KeyStore
 from shardkv.client.user_keys import UserLists
 from shardkv.consistency import Consistency
 from shardkv.errors import CheckFailed, PermissionDenied, VersionMismatch
-from shardkv.interchange.redis_segments import parse_head
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.internal_keys import HOME, RowKind, form_of, verdict_on
 from shardkv.protocol.lists import ListEntry

@@ -28,20 +28,20 @@ from typing import Final, Protocol
 from shardkv.client.bulk import PutRow
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import collection_home
-from shardkv.client.recipes.files import Files
-from shardkv.client.stores import KeyStore
-from shardkv.errors import CheckFailed, ShardKVError, Unavailable, VersionMismatch
-from shardkv.file_errors import FileExists
-from shardkv.interchange.native import FilePart, add_prefix
-from shardkv.interchange.omissions import Omission, is_plain, omission_of
-from shardkv.interchange.redis_segments import (
+from shardkv.client.interchange.native import FilePart, add_prefix
+from shardkv.client.interchange.omissions import Omission, is_plain, omission_of
+from shardkv.client.interchange.redis_segments import (
     CollectionSurvey,
     Head,
     home_of_key,
     parse_head,
     parse_segment,
 )
-from shardkv.interchange.rows import IncompleteCollection, Record
+from shardkv.client.interchange.rows import IncompleteCollection, Record
+from shardkv.client.recipes.files import Files
+from shardkv.client.stores import KeyStore
+from shardkv.errors import CheckFailed, ShardKVError, Unavailable, VersionMismatch
+from shardkv.file_errors import FileExists
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.redis_segments import new_home, segment_key

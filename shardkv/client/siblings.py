@@ -1,4 +1,4 @@
-"""Siblings: hinted writes that conflicted with another write (`shardkv/hinted_handoff/`).
+"""Siblings: hinted writes that conflicted with another write (`shardkv/node/hinted_handoff/`).
 
 A merge deletes siblings, so it must identify those that its caller has seen. A Python program
 passes the siblings themselves. HTTP, gRPC and CLI callers pass a digest of them, `Siblings.seen`.

@@ -70,7 +70,7 @@ class ExportInternals(ClassifierInternals, Protocol):
 
 
 class ExportSource(RowClassifier, Protocol):
-    """What an export reads keys with. `shardkv/backup/reader.py` implements it too."""
+    """What an export reads keys with. `shardkv/cluster/backup/reader.py` implements it too."""
 
     @property
     def _internals(self) -> ExportInternals: ...

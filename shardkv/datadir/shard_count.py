@@ -35,13 +35,13 @@ from shardctrler.machine import stored_shard_count
 from shardctrler.types import CONTROLLER
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.stored_level import logged_commands
+from shardkv.group.statemachine.rows import CONFIG_KEY, RowDamaged, decode_config_row
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import AbandonTransfer, Configure
 from shardkv.settings import sources
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError
-from shardkv.statemachine.rows import CONFIG_KEY, RowDamaged, decode_config_row
 
 log = logging.getLogger("shardkv.shard_count")
 

@@ -19,9 +19,9 @@ from raft.host.rsm import decode_entry
 from raft.ports import Disk
 from raft.types import EntryKind, GroupId, Index
 from shardctrler.types import CONTROLLER
+from shardkv.group.statemachine.rows import CONFIG_KEY
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import RaiseFeatureLevel
-from shardkv.statemachine.rows import CONFIG_KEY
 
 PAGE_BYTES: Final = 256 * 1024
 _NEWER: Final = {encode(RaiseFeatureLevel(level)): level for level in range(NEWEST_FORMAT + 1, 256)}

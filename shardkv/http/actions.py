@@ -14,18 +14,18 @@ from typing import Any, Final
 from raft.types import GroupId
 from shardctrler.errors import ConfigChanged
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.admin import configuration
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.compaction import compact_nodes, compaction_report
-from shardkv.admin.configuration import (
+from shardkv.cluster.admin import configuration
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.compaction import compact_nodes, compaction_report
+from shardkv.cluster.admin.configuration import (
     GID_MAX,
     NODES_PER_GROUP_MAX,
     GroupExistsElsewhere,
     TooFewReplicas,
     UnknownNode,
 )
-from shardkv.admin.operator import MembersRefused
-from shardkv.admin.relocation import Relocation
+from shardkv.cluster.admin.operator import MembersRefused
+from shardkv.cluster.admin.relocation import Relocation
 from shardkv.http.browser_origin import check_action
 from shardkv.http.limits import ACTION_BODY_BYTES_MAX, ACTION_SECONDS
 from shardkv.http.node_view import RunningNode

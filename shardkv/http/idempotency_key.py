@@ -1,4 +1,4 @@
-"""The `Idempotency-Key` header (see `shardkv/statemachine/idempotency.py`).
+"""The `Idempotency-Key` header (see `shardkv/group/statemachine/idempotency.py`).
 
 `"order-7"` and `order-7` are the same idempotency key, because the quotes are string syntax (RFC
 9651, section 3.3.3). Version 0.1 treated the quotes as part of the key. It therefore recorded

@@ -24,16 +24,16 @@ from raft.host.host import Host
 from raft.types import NO_REPLICA
 from shardctrler.last_backup import last_backup_time, last_point_time
 from shardctrler.node_states import NodeState
+from shardkv.cluster.healing.balance_report import STATES, rebalancing_state
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.health import ERROR, PENDING, Finding, Kind, texts
-from shardkv.healing.balance_report import STATES, rebalancing_state
-from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessStats, RunningNode, StartingNode, findings_of
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import AUDIT_ENDPOINTS
 from shardkv.node.compaction import Compactor
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.admin import BalanceReport, NodeStatus, ReplicaStatus
 
 

@@ -9,13 +9,14 @@ from labrpc.transport import Transport
 from raft.host.host import Host
 from shardctrler.types import CONTROLLER, View
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.healing.healer import Healer
+from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog
 from shardkv.diagnosis.health import Finding
 from shardkv.diagnosis.readiness import local_findings
 from shardkv.diagnosis.replication import desired_replication
 from shardkv.diagnosis.shard_availability import unserved_here
-from shardkv.healing.healer import Healer
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.admin_service import node_progress
 from shardkv.node.assembly import GroupServices
@@ -25,7 +26,6 @@ from shardkv.node.event_log import EventRecorder
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
-from shardkv.verify.scrubber import Scrubber
 
 if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing

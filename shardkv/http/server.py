@@ -34,8 +34,8 @@ from httptools import (
     parse_url,
 )
 
+from labrpc.grpc.direct.tls_port import SILENT_SECONDS, TlsPort, has_certificate
 from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, enable_keepalive, socket_of, unacked_data
-from labrpc.grpc.tls_port import SILENT_SECONDS, TlsPort, has_certificate
 from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
     CONNECTIONS_MAX,

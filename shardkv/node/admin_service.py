@@ -29,7 +29,7 @@ from raft.types import (
 )
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
-from shardkv.admin.replica_moves import quorum_risk
+from shardkv.cluster.admin.replica_moves import quorum_risk
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin

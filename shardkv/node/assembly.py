@@ -28,18 +28,41 @@ from shardctrler.client import ControllerClient
 from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
-from shardkv.backup.service import BackupService
-from shardkv.backup.transaction_pause import pause_transactions
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.txn.transaction_runner import ControlOperations
-from shardkv.hinted_handoff.queue import HintedWriteQueue
-from shardkv.hinted_handoff.replicas import Replicas
-from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.cluster.backup.service import BackupService
+from shardkv.cluster.backup.transaction_pause import pause_transactions
+from shardkv.cluster.recovery.replay import concerns_shards, replay_log
+from shardkv.cluster.recovery.service import RecoveryService
+from shardkv.group.migration.driver import MigrationDriver
+from shardkv.group.server.abandoned_transactions import TransactionResolver
+from shardkv.group.server.authorization import AuthorizingService
+from shardkv.group.server.change_feed import ChangeFeedService
+from shardkv.group.server.chunk_owners import ChunkOwners
+from shardkv.group.server.cluster_level import ClusterLevel
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.server.feature_levels import FeatureLevelUpgrader
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.server.locks import QueueService, locks_held
+from shardkv.group.server.node_services import NodeServices
+from shardkv.group.server.read_service import ReadService
+from shardkv.group.server.replica_waits import ReplicaWaitService
+from shardkv.group.server.service import StoreService
+from shardkv.group.server.session_expiry import SessionExpiry
+from shardkv.group.server.session_owners import SessionOwners
+from shardkv.group.server.shard_sizes import ShardSizes
+from shardkv.group.server.usage_service import UsageService
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.rows import ABSENT_RECORD, ShardRecord
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import LATE_SECONDS
-from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.file_gc import FileGarbageCollector
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
+from shardkv.node.hinted_handoff.replicas import Replicas
+from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
@@ -50,30 +73,7 @@ from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
-from shardkv.recovery.replay import concerns_shards, replay_log
-from shardkv.recovery.service import RecoveryService
 from shardkv.routing import SlotRouting
-from shardkv.server.abandoned_transactions import TransactionResolver
-from shardkv.server.authorization import AuthorizingService
-from shardkv.server.change_feed import ChangeFeedService
-from shardkv.server.chunk_owners import ChunkOwners
-from shardkv.server.cluster_level import ClusterLevel
-from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.feature_levels import FeatureLevelUpgrader
-from shardkv.server.group import GroupServer
-from shardkv.server.group_machine import GroupStateMachine
-from shardkv.server.locks import QueueService, locks_held
-from shardkv.server.node_services import NodeServices
-from shardkv.server.read_service import ReadService
-from shardkv.server.replica_waits import ReplicaWaitService
-from shardkv.server.service import StoreService
-from shardkv.server.session_expiry import SessionExpiry
-from shardkv.server.session_owners import SessionOwners
-from shardkv.server.shard_sizes import ShardSizes
-from shardkv.server.usage_service import UsageService
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import ABSENT_RECORD, ShardRecord
-from shardkv.statemachine.store_machine import StoreMachine
 
 log = logging.getLogger("shardkv.assembly")
 
@@ -367,13 +367,13 @@ class GroupServices:
             await self.host.drop_replica(gid)
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> None:
-        """See `shardkv.recovery.service.Groups`."""
+        """See `shardkv.cluster.recovery.service.Groups`."""
         await self._stop_group(gid)
         await self.host.recreate_group(gid, uuid)
         await self.start(gid)
 
     async def redirect_controller_calls(self) -> None:
-        """See `shardkv.recovery.service.Groups`."""
+        """See `shardkv.cluster.recovery.service.Groups`."""
         await self._stop_group(CONTROLLER)
 
     async def _stop_group(self, gid: GroupId) -> None:
@@ -450,7 +450,7 @@ class GroupServices:
         return Page(max([self.feed.number, *[config.number for config in applied]]), page)
 
     def state_machine(self, gid: GroupId) -> ReplicatedStateMachine | None:
-        """See `shardkv.backup.service.Groups`."""
+        """See `shardkv.cluster.backup.service.Groups`."""
         if gid == CONTROLLER:
             return self._controller_rsm
         group = self.groups.get(gid)
@@ -465,7 +465,7 @@ class GroupServices:
         return self.config_number(gid)
 
     async def shard_states(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
-        """See `shardkv.recovery.service.Groups`."""
+        """See `shardkv.cluster.recovery.service.Groups`."""
         replica = self.host.replicas.get(gid)
         if replica is None:
             return None
@@ -494,7 +494,7 @@ class GroupServices:
         )
 
     async def pause_transactions(self, gid: GroupId, seconds: float) -> LeaderState | None:
-        """See `shardkv.backup.service.Groups`."""
+        """See `shardkv.cluster.backup.service.Groups`."""
         group = self.groups.get(gid)
         return None if group is None else await pause_transactions(group.server, seconds)
 

@@ -26,9 +26,9 @@ from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.types import NodeId
 from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
-from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.namesakes")
 

@@ -42,14 +42,14 @@ from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.node_services import NodeServices, always
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import GroupServices
 from shardkv.node.compaction import Compactor, compact_embedded
 from shardkv.node.embedded_client import EmbeddedClerk
 from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.server.group import GroupServer
-from shardkv.server.node_services import NodeServices, always
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
 from shardkv.util.closing import run_shielded

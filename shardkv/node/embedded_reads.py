@@ -22,9 +22,9 @@ from raft.disk.data_store import ReplicaData
 from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
-from shardkv.server.group import GroupServer
-from shardkv.server.traffic_sampler import Sampled, TrafficSampler
-from shardkv.statemachine.rows import RowDamaged
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.traffic_sampler import Sampled, TrafficSampler
+from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.types import Row
 
 SAMPLE_SECONDS: Final = 0.1

@@ -30,6 +30,8 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from shardctrler.types import CONTROLLER
+from shardkv.cluster.healing.cluster_view import NodeView
+from shardkv.cluster.healing.decision_events import DecisionEvents
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
@@ -45,8 +47,7 @@ from shardkv.diagnosis.events import (
 )
 from shardkv.diagnosis.health import LAG_ENTRIES_MAX, STALL_SECONDS
 from shardkv.diagnosis.survey import Survey, survey
-from shardkv.healing.cluster_view import NodeView
-from shardkv.healing.decision_events import DecisionEvents
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message
 from shardkv.node.migration_monitor import MigrationMonitor
 from shardkv.protocol import admin
@@ -64,7 +65,6 @@ from shardkv.protocol.events import (
     SentBytesRequest,
     SharedEvents,
 )
-from shardkv.server.config_feed import ConfigFeed
 from shardkv.version import __version__
 
 log = logging.getLogger("shardkv.noticing")

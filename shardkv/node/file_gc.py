@@ -6,8 +6,8 @@ in its shards. If there are none, it only scans its own rows periodically and se
 
 **Progress survives leader changes.** A leader may fail before a file is old enough to collect, so
 the collection state is stored as the TTL of the file's record and timed by the shard's clock
-(`shardkv/server/key_expiry.py`). The length of the TTL encodes the stage (`UNREFERENCED_MS` or
-`EXPIRING_MS`), and its elapsed part gives the time spent in that stage. Both TTLs are about 10
+(`shardkv/group/server/key_expiry.py`). The length of the TTL encodes the stage (`UNREFERENCED_MS`
+or `EXPIRING_MS`), and its elapsed part gives the time spent in that stage. Both TTLs are about 10
 years, because the record must remain to lead collectors to the chunks. Setting a TTL changes
 neither the value nor the version, so it does not affect a writer at w4. At c4, a chunk that already
 has a short TTL keeps it, so successive leaders make cumulative progress on a large file.
@@ -31,11 +31,11 @@ from raft.disk.range_heads import first_rows
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError, VersionMismatch
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.leader_task import LeaderTask
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row
 from shardkv.limits import MIB, TTL_SECONDS_MAX
 from shardkv.protocol.files import RECORDS, Record, chunk_key, decode_record, record_key
-from shardkv.server.group import GroupServer
-from shardkv.server.leader_task import LeaderTask
-from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row
 from shardkv.types import Answer, Version
 
 log = logging.getLogger("shardkv.files")

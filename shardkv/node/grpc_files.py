@@ -5,7 +5,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.unknown_fields import check_known_fields
+from labrpc.grpc.server.unknown_fields import check_known_fields
 from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB

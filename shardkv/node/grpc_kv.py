@@ -21,8 +21,8 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import KV_METHODS, CallerInfo
-from labrpc.grpc.unknown_fields import check_known_fields
+from labrpc.grpc.server.kv import KV_METHODS, CallerInfo
+from labrpc.grpc.server.unknown_fields import check_known_fields
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
@@ -91,7 +91,7 @@ class CallLimits:
 
 
 class TypedAuthenticator:
-    """Authenticates a typed call and creates its handler; implements `labrpc.grpc.kv.KvAuthorizer`.
+    """Authenticates a typed call and creates its handler; implements `KvAuthorizer`.
 
     Args:
         clerk: Returns the node's clerk, or None while the node is starting.
@@ -142,7 +142,7 @@ def _audit_event(caller: CallerInfo, method: str, name: str, action: str) -> Aud
 
 
 class TypedService:
-    """Executes one caller's request; implements `labrpc.grpc.kv.KvHandler`.
+    """Executes one caller's request; implements `labrpc.grpc.server.kv.KvHandler`.
 
     Args:
         store: Returns the client for this caller, or None while the node is starting.

@@ -25,10 +25,10 @@ from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import Consistency
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.service import StoreService
 from shardkv.protocol.kv import Frame, Get, Result
 from shardkv.routing import Routing
-from shardkv.server.group import GroupServer
-from shardkv.server.service import StoreService
 from shardkv.types import Row
 
 FRAME_SECONDS: Final = 0.4

@@ -10,15 +10,15 @@ from random import Random
 from labrpc.transport import Transport
 from raft.host.host import Host
 from raft.types import GroupId
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.healer import Healer
-from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.healing.peer_links import serve_peer_checks
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.healer import Healer
+from shardkv.cluster.healing.heartbeats import LocalNodeState
+from shardkv.cluster.healing.peer_links import serve_peer_checks
+from shardkv.cluster.verify.service import VerifyService
+from shardkv.group.statemachine.rows import ABSENT_RECORD
 from shardkv.node.assembly import GroupServices
 from shardkv.node.replica_removal import ReplicaRemoval
 from shardkv.protocol.placement import GroupSize
-from shardkv.statemachine.rows import ABSENT_RECORD
-from shardkv.verify.service import VerifyService
 
 
 class Maintenance:

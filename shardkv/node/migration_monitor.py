@@ -14,9 +14,9 @@ from shardctrler.types import RETIRED, ConfigNumber, View
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.diagnosis.events import Event, EventLog
 from shardkv.diagnosis.migration_events import Migration, SentBytes
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol.admin import STATUS, NodeStatus, Statuses
 from shardkv.protocol.events import SENT_BYTES, SentBytesReply, SentBytesRequest
-from shardkv.server.config_feed import ConfigFeed
 
 POLL_SECONDS: Final = 1.0
 PENDING_MAX: Final = 64

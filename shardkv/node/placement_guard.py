@@ -13,8 +13,9 @@ never votes. The group's leader makes the same check before it adds the learner.
 would leave a gap, but it rejects the usual case without any effect, and it covers targets that run
 an older release.
 
-A new group has no log before its first replica exists. `shardkv.admin.configuration.join_groups`
-closes that gap by reading the states again before the group is given shards.
+A new group has no log before its first replica exists.
+`shardkv.cluster.admin.configuration.join_groups` closes that gap by reading the states again before
+the group is given shards.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from typing import Final
 from labrpc.errors import Refused
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.cordons import NodeCordoned, check_targets
+from shardkv.cluster.admin.cordons import NodeCordoned, check_targets
 
 READ_SECONDS: Final = 3.0
 """Long enough for the controller to elect a leader, and shorter than the caller's timeout."""

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import Directory, GroupMember, NodeAddresses
-from shardkv.server.config_feed import ConfigFeed
+from shardkv.group.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.reporter")
 

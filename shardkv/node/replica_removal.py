@@ -11,7 +11,7 @@ belongs to a member. IDs are never reused, so that response stays true forever, 
 it and however long it was delayed. A deleted replica leaves a tombstone, so the node never accepts
 that ID again.
 
-The replica of a discarded group is deleted too (`shardkv/healing/unjoined_groups.py`). The
+The replica of a discarded group is deleted too (`shardkv/cluster/healing/unjoined_groups.py`). The
 controller's record proves that the group has never owned a shard, and the replica must confirm it.
 """
 
@@ -27,8 +27,8 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.growth import is_discarded
 from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
-from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.departing")
 

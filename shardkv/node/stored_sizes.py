@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from raft.ports import Reader, SizeEstimator
 from shardctrler.types import ShardId
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 
 REFRESH_SECONDS: Final = 5.0
 """The age at which an estimate is renewed."""

@@ -23,9 +23,9 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc import discovery
 from labrpc.grpc.addresses import check_bindable, listen_when_free
-from labrpc.grpc.discovery import fetch_cluster_info
+from labrpc.grpc.client import discovery
+from labrpc.grpc.client.discovery import fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
@@ -34,11 +34,15 @@ from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.auth_setup import check_join_auth, enable_initial_auth, read_admin_password
-from shardkv.admin.bootstrap import Wait
-from shardkv.admin.configuration import endpoints_of, join_initial_groups
-from shardkv.admin.operator import Operator
-from shardkv.admin.replication_factor import record_initial_replication
+from shardkv.cluster.admin.auth_setup import (
+    check_join_auth,
+    enable_initial_auth,
+    read_admin_password,
+)
+from shardkv.cluster.admin.bootstrap import Wait
+from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups
+from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.admin.replication_factor import record_initial_replication
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed_count
 from shardkv.diagnosis.ask_nodes import call_node

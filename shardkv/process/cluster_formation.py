@@ -32,7 +32,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import GroupSpec, Wait, count_disjoint_groups, place_groups
+from shardkv.cluster.admin.bootstrap import GroupSpec, Wait, count_disjoint_groups, place_groups
 from shardkv.protocol.admin import NodeStatus
 
 

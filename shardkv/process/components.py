@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal
 from raft.host.host import Host
 from shardctrler.types import View
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir import node_directory, shard_count
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import GroupServices
@@ -19,7 +20,6 @@ from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.node.event_log import EventRecorder
 from shardkv.node.maintenance import Maintenance
 from shardkv.node.rediscovery import Rediscovery
-from shardkv.verify.scrubber import Scrubber
 
 if TYPE_CHECKING:
     from shardkv.http.setup import NodeHttp

@@ -17,7 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from labrpc.grpc.addresses import listen_when_free
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv import aio

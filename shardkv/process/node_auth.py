@@ -13,6 +13,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
 from shardkv.datadir import node_directory, node_secret
+from shardkv.group.server.authorization import AuthorizingService
 from shardkv.node import open_files
 from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.node.auth.audit import AuditEndpoint, AuditLog
@@ -24,7 +25,6 @@ from shardkv.node.auth.peer_admission import NODES_FILE, KnownNodes
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.node.auth.token_monitor import TokenMonitor
 from shardkv.process import event_file, logs
-from shardkv.server.authorization import AuthorizingService
 from shardkv.settings.table import NodeConfig
 
 T = TypeVar("T")

@@ -5,8 +5,8 @@ from pathlib import Path
 from random import Random
 
 from shardctrler.client import ControllerClient
-from shardkv.admin.configuration import endpoints_of
-from shardkv.backup.replication import complete_restore, pending_plan
+from shardkv.cluster.admin.configuration import endpoints_of
+from shardkv.cluster.backup.replication import complete_restore, pending_plan
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.node_auth import transport_as_node
 from shardkv.settings import sources

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 from labrpc.transport import Transport
 from shardkv import __version__
 from shardkv.access.tokens import secret_fingerprint
-from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
+from shardkv.cluster.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
+from shardkv.group.server.request_metrics import node_load
 from shardkv.node.peer_directories import PeerDirectories
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.node_auth import NodeAuth
@@ -26,7 +27,6 @@ from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
 from shardkv.protocol.locks import LISTED_LOCKS_MAX, LOCKS, Locks
 from shardkv.protocol.monitoring import DISK, NodeDisk
-from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
 from shardkv.settings.backup_settings import settings_for_backup
 from shardkv.settings.sources import Settings

@@ -48,9 +48,10 @@ from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
-from shardkv.admin.auth_setup import enable_initial_auth, read_admin_password
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.cluster_init import (
+from shardkv.client.credentials import without_logins
+from shardkv.cluster.admin.auth_setup import enable_initial_auth, read_admin_password
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.cluster_init import (
     BOOTSTRAP_FILE,
     BOOTSTRAPPED_FILE,
     ClusterOptions,
@@ -61,11 +62,10 @@ from shardkv.admin.cluster_init import (
     local_joined_nodes,
     prepare_cluster,
 )
-from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
-from shardkv.admin.operator import Operator
-from shardkv.admin.replication_factor import record_initial_replication
-from shardkv.backup.replication import complete_restore
-from shardkv.client.credentials import without_logins
+from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
+from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.admin.replication_factor import record_initial_replication
+from shardkv.cluster.backup.replication import complete_restore
 from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import known_membership

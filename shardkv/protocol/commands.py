@@ -147,7 +147,7 @@ class Mutation(NamedTuple):
 
 
 class BaseVersion(NamedTuple):
-    """The state of a key that a hinted write may replace (`shardkv/hinted_handoff/writes.py`)."""
+    """The state of a key that a hinted write may replace (`node/hinted_handoff/writes.py`)."""
 
     version: Version
     """The key's version; 0 if it was absent."""

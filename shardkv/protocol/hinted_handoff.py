@@ -1,4 +1,4 @@
-"""Messages about hinted writes, which any node accepts from clients (`shardkv/hinted_handoff/`).
+"""Messages about hinted writes, which any node accepts from clients (`node/hinted_handoff/`).
 
 =============  ============================================================================
 method         request and response

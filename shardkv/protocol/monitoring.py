@@ -24,7 +24,7 @@ class SetMoveBudget(NamedTuple):
 class Moves(NamedTuple):
     """A node's move budget, and the shard transfers of the groups that it leads."""
 
-    budget_percent: int = 0  # see `shardkv/server/move_budget.py`
+    budget_percent: int = 0  # see `shardkv/group/server/move_budget.py`
     outgoing: tuple[tuple[int, int], ...] = ()  # (shard, estimated bytes on disk)
     incoming: tuple[tuple[int, int, int], ...] = ()  # (gid, *`InflowMeter.measure`)
 
@@ -48,7 +48,7 @@ class Activity(NamedTuple):
     """The reply to `ACTIVITY`: the healer's steps that are in progress, due or announced."""
 
     leads: int  # 0 if this node is not the controller's leader; ignore the other fields then
-    state: str  # of rebalancing; see `shardkv.healing.balance_report.STATES`
+    state: str  # of rebalancing; see `shardkv.cluster.healing.balance_report.STATES`
     repairs: tuple[str, ...]
     rebalancing: tuple[str, ...]
 

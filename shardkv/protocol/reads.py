@@ -9,8 +9,8 @@ result     [200, version, value or nil, epoch] | [code, fact, ...] | [105 to 108
 
 In a request, `epoch` and `index` are the session's mark for the key's shard (`causal_tokens.py`),
 or both 0 without a session. The response's `applied` and a result's `epoch` form the mark of the
-state that was read. `shardkv/server/reads.py` explains when a replica may serve a read and why the
-result is correct.
+state that was read. `shardkv/group/server/reads.py` explains when a replica may serve a read and
+why the result is correct.
 """
 
 from enum import IntEnum

@@ -6,8 +6,8 @@ needs no quorum. Every node therefore serves its own cached view. The view may b
 used only for routing: the shard's phase still decides whether a request is served.
 
 If the controller is recovered from a survivor that lacks some configurations, recovery fetches them
-from the nodes one at a time (`shardkv/recovery/controller_history.py`). A node has the most recent
-configurations that it received, and those that its groups have applied.
+from the nodes one at a time (`shardkv/cluster/recovery/controller_history.py`). A node has the most
+recent configurations that it received, and those that its groups have applied.
 
 Method `view` takes an empty request and returns [format, encoded view or nil]. Method `view.page`
 takes [format, number] and returns [format, newest known number, encoded configuration or nil].

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from labrpc.grpc.tls_port import has_certificate
+from labrpc.grpc.direct.tls_port import has_certificate
 from shardkv.errors import (
     InvalidArgument,
     InvalidCredentials,

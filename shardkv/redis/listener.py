@@ -13,7 +13,7 @@ from typing import Final
 
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.grpc.addresses import listen_when_free
-from labrpc.grpc.tls_port import TlsPort
+from labrpc.grpc.direct.tls_port import TlsPort
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Unavailable

@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
+from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.errors import Unavailable
-from shardkv.interchange.redis_segments import parse_head
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import segment_key

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Any, Final
 
-from labrpc.grpc.diagnosis import certificate_problem
+from labrpc.grpc.client.diagnosis import certificate_problem
 from labrpc.grpc.tls import TlsMaterial
 from shardkv.util.portable import private_file
 

@@ -11,11 +11,11 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.admin import configuration, cordons
-from shardkv.admin.drain import Drain
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange
 from shardkv.cli.configuration import updated_replication_factors
+from shardkv.cluster.admin import configuration, cordons
+from shardkv.cluster.admin.drain import Drain
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange
 
 _ADVICE: Final = re.compile(
     r"`shardkv (ctl (?!plan|recover plan)[^`]+)`"

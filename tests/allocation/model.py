@@ -33,7 +33,7 @@ from shardctrler.commands import (
 from shardctrler.growth import is_discarded
 from shardctrler.machine import ControllerMachine
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses, ShardConfig, View
-from shardkv.migration.reserve import ImportBudget
+from shardkv.group.migration.reserve import ImportBudget
 from shardkv.protocol.placement import Volume
 from tests.support.memory_rows import MemoryRows
 

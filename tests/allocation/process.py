@@ -19,12 +19,12 @@ from shardctrler.client import ControllerClient
 from shardctrler.codec import encode_view
 from shardctrler.commands import encode_result
 from shardctrler.types import View
-from shardkv.admin.cordons import NodeCordoned, check_targets
-from shardkv.admin.replica_moves import quorum_risk
+from shardkv.cluster.admin.cordons import NodeCordoned, check_targets
+from shardkv.cluster.admin.replica_moves import quorum_risk
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.healer import Healer
+from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.diagnosis.readiness import reasons_not_ready
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.healer import Healer
-from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.protocol import admin, placement, usage
 from tests.allocation.checks import StepChecker
 from tests.allocation.model import Cluster, Group, Node, Replica, peer_address

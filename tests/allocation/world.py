@@ -13,9 +13,9 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.growth import set_auto_grow_command
 from shardctrler.node_states import set_states_command
 from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
-from shardkv.admin.bootstrap import place_groups
+from shardkv.cluster.admin.bootstrap import place_groups
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.errors import ShardKVError, Unfinished
-from shardkv.healing.cluster_view import HealPolicy
 from tests.allocation.checks import StepChecker
 from tests.allocation.commands import run_ctl
 from tests.allocation.model import Cluster, Disk, Group, Node, directory_members, peer_address

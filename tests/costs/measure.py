@@ -21,7 +21,7 @@ from labrpc.sim.network import Faults
 from raft.host.host import CompactionConfig
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.costs.ledger import Figures

@@ -15,12 +15,12 @@ import pytest
 from click.testing import CliRunner
 from ruamel.yaml import YAML
 
-from shardkv.backup.history.catalog import EVERY_SECONDS_MAX
 from shardkv.cli.backup import KEEP_DAYS_MAX
 from shardkv.cli.main import COMMANDS
 from shardkv.cli.nodes import auto
 from shardkv.cli.redis import redis
 from shardkv.client import credentials
+from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
 from shardkv.http.login import LOGIN_SECONDS
 from shardkv.process.auto import with_default_addresses
 from shardkv.settings import sources, table

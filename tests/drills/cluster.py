@@ -8,12 +8,12 @@ from typing import Any, Final
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
-from shardkv.backup.completion import serve_completions
-from shardkv.hinted_handoff.writes import sibling_id, sibling_key
+from shardkv.cluster.backup.completion import serve_completions
+from shardkv.group.server.cluster_level import record_first_level
+from shardkv.node.hinted_handoff.writes import sibling_id, sibling_key
 from shardkv.protocol.admin import Empty, NodeStatus, rpc_handler
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import ID_BYTES
-from shardkv.server.cluster_level import record_first_level
 from simulator.node import SimNode
 from tests.drills.model import Change, Data, Model
 from tests.drills.scenario import PREFIXES

@@ -23,14 +23,14 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.transport import Address
 from raft.disk.memory import MemoryDisk
-from shardkv.backup import restore
-from shardkv.backup.history import targets
 from shardkv.cli import backup, backup_history, connection, recover, request
 from shardkv.client.clerk import Clerk
 from shardkv.client.credentials import Login
+from shardkv.cluster.backup import restore
+from shardkv.cluster.backup.history import targets
 from shardkv.errors import Unavailable
 from tests.drills.cluster import ADDRESSES, Cluster
 from tests.drills.model import CRASH, Model, Moment, Violation

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
-from shardkv.backup.history.replay import Replay
-from shardkv.backup.history.times import format_time
+from shardkv.cluster.backup.history.replay import Replay
+from shardkv.cluster.backup.history.times import format_time
 from shardkv.types import Put
 from shardkv.version import __version__
 from tests.formats.make import fill

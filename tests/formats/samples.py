@@ -65,8 +65,11 @@ from shardctrler.types import (
     View,
     first_config,
 )
-from shardkv.hinted_handoff import rows as hinted_rows
-from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
+from shardkv.group.statemachine import rows, transaction_table
+from shardkv.group.statemachine.key_history import KeyHistory
+from shardkv.group.statemachine.phases import Phase
+from shardkv.node.hinted_handoff import rows as hinted_rows
+from shardkv.node.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
 from shardkv.protocol import admin, hinted_handoff, kv, redis_segments, usage, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
@@ -80,9 +83,6 @@ from shardkv.protocol.range_delete_codec import (
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.statemachine import rows, transaction_table
-from shardkv.statemachine.key_history import KeyHistory
-from shardkv.statemachine.phases import Phase
 from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
 from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from shardctrler.codec import BadConfig, pack_fields
-from shardkv.backup import ancestry, manifest
-from shardkv.backup.ancestry import Ancestor
-from shardkv.backup.restore import reserve_config
+from shardkv.cluster.backup import ancestry, manifest
+from shardkv.cluster.backup.ancestry import Ancestor
+from shardkv.cluster.backup.restore import reserve_config
 from tests.support.memory_rows import MemoryRows
 
 GOLDEN = bytes.fromhex((Path(__file__).parent / "ancestry-1.hex").read_text())

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup import manifest
-from shardkv.backup.files import read_manifest
-from shardkv.backup.replication import PLAN_FILE, RestorePlan, pending_plan
-from shardkv.backup.restore import RestoreOptions, restore_to
-from shardkv.backup.rows import BackupDamaged
+from shardkv.cluster.backup import manifest
+from shardkv.cluster.backup.files import read_manifest
+from shardkv.cluster.backup.replication import PLAN_FILE, RestorePlan, pending_plan
+from shardkv.cluster.backup.restore import RestoreOptions, restore_to
+from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import BackupSettings, merge_settings, settings_for_backup

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup import files
-from shardkv.backup.history import catalog
-from shardkv.backup.history.times import format_time
-from shardkv.backup.restore import RestoreOptions, restore_to
 from shardkv.cli import backup_history
 from shardkv.cli.failures import Failure
+from shardkv.cluster.backup import files
+from shardkv.cluster.backup.history import catalog
+from shardkv.cluster.backup.history.times import format_time
+from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 from tests.formats.make_history import HERE, digests_of
 from tests.support.following import EPOCH, History
 from tests.support.versions import extract

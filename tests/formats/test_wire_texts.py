@@ -20,16 +20,22 @@ from shardctrler.rejections import is_rejection
 from shardkv import errors
 from shardkv.access import rules
 from shardkv.access.table import ANYBODY
-from shardkv.admin.operator import is_mismatch
+from shardkv.cluster.admin.operator import is_mismatch
+from shardkv.cluster.healing.cluster_view import (
+    ClusterView,
+    GrowthView,
+    HealPolicy,
+    Health,
+    NodeView,
+)
+from shardkv.cluster.healing.planner import plan
 from shardkv.diagnosis.events import LocalGroupView, local_events
 from shardkv.file_errors import IsAFile
-from shardkv.healing.cluster_view import ClusterView, GrowthView, HealPolicy, Health, NodeView
-from shardkv.healing.planner import plan
+from shardkv.group.statemachine.phases import Phase
 from shardkv.http.problems import problem_of
 from shardkv.protocol.admin import SUPERSEDED, HealthReport
 from shardkv.redis import errors as redis_errors
 from shardkv.redis import gateway
-from shardkv.statemachine.phases import Phase
 from tests.support.planner_views import at_work, busy, cluster, group, node
 from tests.support.processes import Cluster, wait_for
 from tests.support.redis_cluster import World, run_with_gateways

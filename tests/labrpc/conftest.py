@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from labrpc.grpc import dialer
-from labrpc.grpc.direct import DirectConnection, connect
+from labrpc.grpc.client import dialer
+from labrpc.grpc.direct.direct import DirectConnection, connect
 from tests.support.seeds import some
 from tests.support.wire import run
 

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 
-from labrpc.grpc import batching_server
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc import server as grpc_server
-from labrpc.grpc.batching_server import BatchingServer
-from labrpc.grpc.completion_queue import EVENTS_PER_TURN_MAX
-from labrpc.grpc.server import BATCHING_GRPCIO_MAX
+from labrpc.grpc.server import batching_server
+from labrpc.grpc.server import server as grpc_server
+from labrpc.grpc.server.batching_server import BatchingServer
+from labrpc.grpc.server.completion_queue import EVENTS_PER_TURN_MAX
+from labrpc.grpc.server.server import BATCHING_GRPCIO_MAX
 from labrpc.grpc.transport import GrpcTransport
 from tests.support.grpc_services import Shelf, Stub
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, until
@@ -344,7 +344,7 @@ def changed_signature(*_):
     [
         (lambda patch: patch.setattr(grpc_server, "BATCHING_GRPCIO_MAX", (1, 0)), "newer than 1.0"),
         (
-            lambda patch: patch.setitem(sys.modules, "labrpc.grpc.batching_server", None),
+            lambda patch: patch.setitem(sys.modules, "labrpc.grpc.server.batching_server", None),
             "ModuleNotFoundError",
         ),
         (

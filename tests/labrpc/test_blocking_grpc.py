@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Refused, Unknown
-from labrpc.grpc import blocking_pool, dialer, options
-from labrpc.grpc.blocking import BlockingConnection
-from labrpc.grpc.blocking_dialer import open_blocking
-from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
-from labrpc.grpc.client import EXCHANGE
-from labrpc.grpc.direct import DirectConnectFailed
-from labrpc.grpc.servicers import WireServices
+from labrpc.grpc import options
+from labrpc.grpc.client import blocking_pool, dialer
+from labrpc.grpc.client.blocking import BlockingConnection
+from labrpc.grpc.client.blocking_dialer import open_blocking
+from labrpc.grpc.client.blocking_grpc import BlockingGrpcConnection
+from labrpc.grpc.client.client import EXCHANGE
+from labrpc.grpc.direct.direct import DirectConnectFailed
+from labrpc.grpc.server.servicers import WireServices
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, CLIENT, PortLimits
 from tests.support.certs import Authority, tls

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from labrpc.grpc import http2_frames as frames
-from labrpc.grpc.client import EXCHANGE
-from labrpc.grpc.dialer import Stream, StreamLost
-from labrpc.grpc.direct import DirectConnection
+from labrpc.grpc.client.client import EXCHANGE
+from labrpc.grpc.client.dialer import Stream, StreamLost
+from labrpc.grpc.direct.direct import DirectConnection
+from labrpc.grpc.http2 import http2_frames as frames
 from labrpc.limits import BODY_BYTES_MAX
 from tests.support.wire import SOON, Wire, client, run, server, trailers
 

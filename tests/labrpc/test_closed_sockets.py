@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from labrpc.grpc.direct import DirectConnection
+from labrpc.grpc.direct.direct import DirectConnection
 
 
 class Closed(asyncio.Transport):

@@ -14,15 +14,15 @@ import grpc.aio
 import pytest
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.grpc import blocking, blocking_pool, dialer
-from labrpc.grpc import http2_frames as frames
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.blocking import LENGTH, BlockingConnection
-from labrpc.grpc.blocking_grpc import BlockingGrpcConnection
-from labrpc.grpc.direct import DirectConnection
-from labrpc.grpc.kv import ERROR_TYPE, KV_SERVICE, KvHandler
+from labrpc.grpc.client import blocking, blocking_pool, dialer
+from labrpc.grpc.client.blocking import LENGTH, BlockingConnection
+from labrpc.grpc.client.blocking_grpc import BlockingGrpcConnection
+from labrpc.grpc.direct.direct import DirectConnection
+from labrpc.grpc.http2 import http2_frames as frames
 from labrpc.grpc.kv_pb2 import PutRequest
 from labrpc.grpc.local import LocalFirstTransport
+from labrpc.grpc.server.kv import ERROR_TYPE, KV_SERVICE, KvHandler
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from tests.support.wire import (

@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from labrpc.errors import AddressInUse
-from labrpc.grpc import addresses, direct_port
-from labrpc.grpc.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
-from labrpc.grpc.direct_port import DirectOffer, DirectPort
-from labrpc.grpc.missed_offers import HOSTS_MAX, RECENT_MISSES, MissedOffers
+from labrpc.grpc import addresses
+from labrpc.grpc.direct import direct_port
+from labrpc.grpc.direct.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
+from labrpc.grpc.direct.direct_port import DirectOffer, DirectPort
+from labrpc.grpc.direct.missed_offers import HOSTS_MAX, RECENT_MISSES, MissedOffers
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Refused, Unknown
-from labrpc.grpc import servicers
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.authorization import CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.grpc.handshake import Identity
+from labrpc.grpc.server import servicers
+from labrpc.grpc.server.authorization import CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import CallHandler

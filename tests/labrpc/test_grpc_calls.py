@@ -14,7 +14,7 @@ import uvloop
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import tls
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.diagnosis import short_reason
+from labrpc.grpc.client.diagnosis import short_reason
 from labrpc.limits import BODY_BYTES_MAX
 from tests.support.wire import (
     CLUSTER,

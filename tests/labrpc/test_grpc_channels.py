@@ -10,9 +10,10 @@ import pytest
 import uvloop
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc import diagnosis, transport
+from labrpc.grpc import transport
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.channel import FEED, PeerChannel
+from labrpc.grpc.client import diagnosis
+from labrpc.grpc.client.channel import FEED, PeerChannel
 from labrpc.limits import BODY_BYTES_MAX
 from labrpc.transport import Address
 from tests.support.seeds import some

@@ -8,10 +8,10 @@ import grpc.aio
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc import connections
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.accepted_sockets import AcceptedSockets, canonical_peer
-from labrpc.grpc.connections import PortConnections
+from labrpc.grpc.server import connections
+from labrpc.grpc.server.connections import PortConnections
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from shardkv.client.discovery import find_cluster

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Unknown, Unreachable
-from labrpc.grpc import diagnosis, dialer, direct
-from labrpc.grpc.dialer import StreamOpener
-from labrpc.grpc.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
-from labrpc.grpc.direct_port import DirectPort
+from labrpc.grpc.client import diagnosis, dialer
+from labrpc.grpc.client.dialer import StreamOpener
+from labrpc.grpc.direct import direct
+from labrpc.grpc.direct.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
+from labrpc.grpc.direct.direct_port import DirectPort
 from labrpc.limits import MESSAGE_BYTES_MAX
 from tests.support.direct import HOST, pair
 from tests.support.wire import (

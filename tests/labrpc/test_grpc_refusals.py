@@ -9,9 +9,10 @@ import pytest
 from grpc._cython import cygrpc
 
 from labrpc.errors import AddressInUse, CannotListen, Refused, Unknown, Unreachable
-from labrpc.grpc import dialer, handshake, options
+from labrpc.grpc import handshake, options
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.client import EXCHANGE
+from labrpc.grpc.client import dialer
+from labrpc.grpc.client.client import EXCHANGE
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, CLIENT, PortLimits
 from labrpc.transport import Address

@@ -11,10 +11,10 @@ import pytest
 from grpc_reflection.v1alpha import reflection_pb2
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.grpc import kv as typed
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.in_flight import PortInFlight
-from labrpc.grpc.kv import DEADLINE_MARGIN_SECONDS, KV_SERVICE, kv_service
+from labrpc.grpc.server import kv as typed
+from labrpc.grpc.server.in_flight import PortInFlight
+from labrpc.grpc.server.kv import DEADLINE_MARGIN_SECONDS, KV_SERVICE, kv_service
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import STREAMS_PER_CONNECTION_MAX, UNARY_SECONDS_MAX, PortLimits
 from tests.support.grpc_services import Shelf, Stub, health

@@ -14,10 +14,11 @@ import pytest
 import uvloop
 
 from labrpc.errors import Refused, RpcError, Unreachable
-from labrpc.grpc import diagnosis, dialer, tls_port
-from labrpc.grpc.diagnosis import PEER_USES_PLAINTEXT, PEER_USES_TLS, diagnose
-from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, connect
-from labrpc.grpc.discovery import fetch_cluster_info
+from labrpc.grpc.client import diagnosis, dialer
+from labrpc.grpc.client.diagnosis import PEER_USES_PLAINTEXT, PEER_USES_TLS, diagnose
+from labrpc.grpc.client.discovery import fetch_cluster_info
+from labrpc.grpc.direct import tls_port
+from labrpc.grpc.direct.direct import DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.tls import MEMBERS_UNKNOWN, Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address

@@ -14,8 +14,9 @@ import grpc
 import pytest
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc import http2, http2_frames, huffman, resolver, tls
-from labrpc.grpc.discovery import fetch_cluster_info
+from labrpc.grpc import resolver, tls
+from labrpc.grpc.client.discovery import fetch_cluster_info
+from labrpc.grpc.http2 import http2, http2_frames, huffman
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, PortLimits

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from labrpc.grpc import http2
-from labrpc.grpc import http2_frames as frames
+from labrpc.grpc.http2 import http2
+from labrpc.grpc.http2 import http2_frames as frames
 from labrpc.grpc.status import StatusCode
 from labrpc.limits import KEEPALIVE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS, MIB
 from tests.support.one_node import in_virtual_time

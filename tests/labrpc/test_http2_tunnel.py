@@ -4,9 +4,15 @@ from random import Random
 
 import pytest
 
-from labrpc.grpc import http2_frames as frames
-from labrpc.grpc.http2_frames import HEAD, SETTING, Http2ProtocolError, encode_frame, window_update
-from labrpc.grpc.http2_tunnel import Http2Tunnel
+from labrpc.grpc.http2 import http2_frames as frames
+from labrpc.grpc.http2.http2_frames import (
+    HEAD,
+    SETTING,
+    Http2ProtocolError,
+    encode_frame,
+    window_update,
+)
+from labrpc.grpc.http2.http2_tunnel import Http2Tunnel
 
 
 def opened() -> Http2Tunnel:

@@ -6,9 +6,9 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.direct import MessageCallback
-from labrpc.grpc.in_flight import UNREAD_RESPONSE_FACTOR, ConnectionInFlight, PortInFlight
-from labrpc.grpc.server_stream import _RESPONSES_QUEUED_MAX, ServerStream
+from labrpc.grpc.direct.direct import MessageCallback
+from labrpc.grpc.server.in_flight import UNREAD_RESPONSE_FACTOR, ConnectionInFlight, PortInFlight
+from labrpc.grpc.server.server_stream import _RESPONSES_QUEUED_MAX, ServerStream
 from labrpc.limits import BATCH_ITEMS_MAX, RESPONSE_READ_SECONDS_MAX, PortLimits
 from labrpc.sim import loop as virtual
 

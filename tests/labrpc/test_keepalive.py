@@ -108,8 +108,8 @@ def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
 
 GONE = """
 import asyncio, subprocess, sys, time
-from labrpc.grpc.direct import connect
-from labrpc.grpc.direct_port import DirectPort
+from labrpc.grpc.direct.direct import connect
+from labrpc.grpc.direct.direct_port import DirectPort
 
 def machine(state):
     subprocess.run(["ip", "link", "set", "lo", state], check=True)

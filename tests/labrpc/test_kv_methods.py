@@ -5,7 +5,7 @@ from typing import get_args
 import pytest
 
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import KV_METHODS, KvHandler
+from labrpc.grpc.server.kv import KV_METHODS, KvHandler
 
 
 @pytest.mark.parametrize("name", kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name)

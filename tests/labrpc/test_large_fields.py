@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.channel import encode_frames
-from labrpc.grpc.direct import LARGE_BYTES, PIECES_MAX, DirectConnection
+from labrpc.grpc.client.channel import encode_frames
+from labrpc.grpc.direct.direct import LARGE_BYTES, PIECES_MAX, DirectConnection
 from labrpc.grpc.large_fields import (
     ANSWER_BODY,
     ANSWERS,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from labrpc.grpc import liveness
+from labrpc.grpc.client import liveness
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address

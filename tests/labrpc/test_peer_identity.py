@@ -15,8 +15,9 @@ import pytest
 
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused, RpcError, Unreachable
-from labrpc.grpc import diagnosis, options, tls
-from labrpc.grpc.channel import FEED
+from labrpc.grpc import options, tls
+from labrpc.grpc.client import diagnosis
+from labrpc.grpc.client.channel import FEED
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport

@@ -13,8 +13,10 @@ import grpc
 import pytest
 
 from labrpc.errors import Unknown, Unreachable
-from labrpc.grpc import channel, dialer, servicers, transport
-from labrpc.grpc import client as calls
+from labrpc.grpc import transport
+from labrpc.grpc.client import channel, dialer
+from labrpc.grpc.client import client as calls
+from labrpc.grpc.server import servicers
 from labrpc.limits import MIB, SILENT_INTERVALS_MAX
 from labrpc.transport import Address
 from tests.support.proxy import Link

@@ -6,10 +6,12 @@ from random import Random
 
 import pytest
 
-from labrpc.grpc import diagnosis, dialer, direct_port, servicers
-from labrpc.grpc.direct import DirectConnectFailed, DirectConnection, connect
+from labrpc.grpc.client import diagnosis, dialer
+from labrpc.grpc.direct import direct_port
+from labrpc.grpc.direct.direct import DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.handshake import ProtocolViolation
 from labrpc.grpc.message_stream import AwaitedMessages, UpgradableStream
+from labrpc.grpc.server import servicers
 from labrpc.grpc.transport import GrpcTransport
 from tests.support.grpc_services import Shelf
 from tests.support.seeds import some

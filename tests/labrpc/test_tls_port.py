@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from labrpc.grpc import tls_port
-from labrpc.grpc.tls_port import TlsPort
+from labrpc.grpc.direct import tls_port
+from labrpc.grpc.direct.tls_port import TlsPort
 from tests.support.certs import Authority
 from tests.support.steady_loop import SteadyLoop
 

@@ -17,16 +17,16 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import aio
-from shardkv.backup import files
-from shardkv.backup.history import catalog
-from shardkv.backup.history.targets import LocalTarget
+from shardkv.cluster.backup import files
+from shardkv.cluster.backup.history import catalog
+from shardkv.cluster.backup.history.targets import LocalTarget
+from shardkv.group.statemachine.epochs import EPOCH_SIZE
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Empty
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.epochs import EPOCH_SIZE
 from shardkv.types import Answer, Code, SessionId
 from tests.support.load import Load
 from tests.support.processes import (

@@ -11,8 +11,8 @@ import pytest
 
 import shardkv
 from labrpc.grpc.transport import GrpcTransport
-from shardkv.admin.operator import Operator
 from shardkv.client.credentials import read_token_file
+from shardkv.cluster.admin.operator import Operator
 from shardkv.settings.tls import TlsFiles
 from tests.support import certs, proxied_cluster
 from tests.support.auth_setup import add_user, as_ops, protect

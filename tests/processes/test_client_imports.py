@@ -32,8 +32,8 @@ END = "print('', *sys.modules, sep='\\n')"
 
 UNWANTED = (
     *("grpc", "ruamel", "rich", "plyvel", "difflib", "statistics", "importlib.resources"),
-    *("raft.core", "raft.disk", "labrpc.grpc.server", "labrpc.grpc.kv"),
-    *("shardkv.node", "shardkv.server", "shardkv.statemachine", "shardkv.redis"),
+    *("raft.core", "raft.disk", "labrpc.grpc.server.server", "labrpc.grpc.server.kv"),
+    *("shardkv.node", "shardkv.group.server", "shardkv.group.statemachine", "shardkv.redis"),
     *("shardkv.settings.table", "shardkv.protocol.admin", "shardkv.diagnosis.survey"),
 )
 

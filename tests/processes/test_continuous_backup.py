@@ -16,7 +16,7 @@ import pytest
 import redis
 
 import shardkv
-from shardkv.backup.history import catalog
+from shardkv.cluster.backup.history import catalog
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.following import History
 from tests.support.processes import PROGRAM, Cluster, free_base_port, running, wait_for

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.admin.cluster_init import ClusterOptions, prepare_cluster
+from shardkv.cluster.admin.cluster_init import ClusterOptions, prepare_cluster
 from shardkv.datadir import node_directory
 from tests.support.processes import (
     Cluster,

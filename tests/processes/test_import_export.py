@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.interchange.writers import JsonLinesWriter
+from shardkv.client.interchange.writers import JsonLinesWriter
 from tests.support.processes import Cluster
 from tests.support.redis_keys import Keys
 

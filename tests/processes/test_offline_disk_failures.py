@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup.history.targets import LocalTarget
+from shardkv.cluster.backup.history.targets import LocalTarget
 from tests.support.long_series import write_long_series
 from tests.support.processes import PROGRAM, environment, run_program
 

@@ -14,7 +14,7 @@ from tests.support.processes import running, wait_for
 NODE = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
-from labrpc.grpc import server
+from labrpc.grpc.server import server
 server.BATCHING_GRPCIO_MAX = {newest}
 from shardkv.cli import main
 main()

@@ -12,8 +12,8 @@ import shardkv
 from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.errors import VersionMismatch
+from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.epochs import CONFIG_SPAN
 from tests.support.processes import (
     Cluster,
     ProgramResult,

@@ -12,10 +12,10 @@ from random import Random
 import pytest
 
 import shardkv
-from shardkv.backup.history import catalog, pruning, remote, segments
-from shardkv.backup.history.remote import RemoteTarget
-from shardkv.backup.history.segments import SegmentName
-from shardkv.backup.history.targets import put
+from shardkv.cluster.backup.history import catalog, pruning, remote, segments
+from shardkv.cluster.backup.history.remote import RemoteTarget
+from shardkv.cluster.backup.history.segments import SegmentName
+from shardkv.cluster.backup.history.targets import put
 from shardkv.limits import MIB
 from tests.support.following import History
 from tests.support.object_store import BUCKET, ObjectStore, object_store

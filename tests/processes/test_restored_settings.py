@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup.replication import PLAN_FILE
+from shardkv.cluster.backup.replication import PLAN_FILE
 from tests.support.processes import ROOT, Cluster, free_base_port, run_program
 from tests.support.versions import extract
 

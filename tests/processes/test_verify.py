@@ -15,8 +15,8 @@ from raft.types import GroupId
 from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.diagnosis.survey import call_all
+from shardkv.group.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, parse_copy_key
 from shardkv.protocol.alarms import ALARMS, Alarms
-from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, parse_copy_key
 from tests.support.processes import Cluster, run, running, wait_for
 
 SETTINGS = {"SHARDKV_RAFT_LOG_BYTES_MAX": "65536", "SHARDKV_HEAL": "false"}

@@ -11,7 +11,7 @@ import pytest
 
 import shardkv
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import KV_SERVICE
+from labrpc.grpc.server.kv import KV_SERVICE
 from tests.support.processes import PROGRAM, Cluster, environment
 
 

@@ -24,7 +24,7 @@ MOVES = ("move_shard", "stalls", "prefix_deletes", "ttl")
 SWEEPS = (*LARGE, "sweep", "exports")
 RESTRICTED = ("users", "prefix_deletes")
 AUTHORIZED_STORE = "shardkv.node.auth.authorized_store"
-STORE_MACHINE = "shardkv.statemachine.store_machine"
+STORE_MACHINE = "shardkv.group.statemachine.store_machine"
 
 
 def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("http", "prefix_deletes"),
     ),
     "a shard migration extends TTLs": (
-        Edit("shardkv.server.transfer_source", "await self._record_time(shard)", "pass"),
+        Edit("shardkv.group.server.transfer_source", "await self._record_time(shard)", "pass"),
         ("ttl", "move_shard", "collect_files"),
     ),
     # Permissions, ranges and interfaces
@@ -156,7 +156,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         SWEEPS,
     ),
     "expiry deletes a key that a transaction has locked": (
-        Edit("shardkv.statemachine.ttl", "elif is_locked(key):", "elif False:"),
+        Edit("shardkv.group.statemachine.ttl", "elif is_locked(key):", "elif False:"),
         ("ttl", "stalls"),
     ),
     # Exports and overwrites
@@ -175,7 +175,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     # Moves and writes
     "a move misses a batch or transaction in the shard that it is copying": (
         Edit(
-            "shardkv.statemachine.transactions",
+            "shardkv.group.statemachine.transactions",
             "apply_buffered_writes(overlay, machine.track_changes(held, rows))",
             "apply_buffered_writes(overlay, rows)",
         ),
@@ -183,7 +183,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "a move misses the commit of a transaction across groups": (
         Edit(
-            "shardkv.statemachine.two_phase_commit",
+            "shardkv.group.statemachine.two_phase_commit",
             "rows = machine.track_changes(held, rows)\n    part = held.txns.pop_part(",
             "part = held.txns.pop_part(",
         ),
@@ -191,7 +191,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "a move misses a range delete": (
         Edit(
-            "shardkv.statemachine.range_delete",
+            "shardkv.group.statemachine.range_delete",
             "rows.delete(base + key)",
             "getattr(rows, '_rows', rows).delete(base + key) if held.changes else "
             "rows.delete(base + key)",
@@ -200,7 +200,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "a move misses a change of a TTL": (
         Edit(
-            "shardkv.statemachine.ttl",
+            "shardkv.group.statemachine.ttl",
             "            self.set_ttl(rows, key, version, ttl)\n        elif entry",
             "            tracks = type(rows).__name__ == 'ChangeTrackingRows'\n"
             "            self.set_ttl(rows._rows if tracks else rows, key, version, ttl)\n"
@@ -210,12 +210,12 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     # Points and restores
     "a point aborts the prepared part of a committed transaction": (
-        Edit("shardkv.backup.settling", "id_, id_ in committed)", "id_, False)"),
+        Edit("shardkv.cluster.backup.settling", "id_, id_ in committed)", "id_, False)"),
         ("points", "stalls"),
     ),
     "a restore to a point reuses versions": (
         Edit(
-            "shardkv.backup.restore",
+            "shardkv.cluster.backup.restore",
             "rows.put(prefix + VERSIONS, encode_versions(start, start, start))",
             "pass",
         ),
@@ -240,7 +240,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "a range delete removes a key that a transaction has locked": (
         Edit(
-            "shardkv.statemachine.range_delete",
+            "shardkv.group.statemachine.range_delete",
             "resume = min(locked) if locked else None",
             "resume, txns = None, type('NoLocks', (), {'parts': ()})",
         ),
@@ -272,7 +272,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         (*LARGE, "points"),
     ),
     "a transaction across groups drops a TTL that it should keep": (
-        Edit("shardkv.statemachine.two_phase_commit", "ttl = KEEP_TTL if", "ttl = 0 if"),
+        Edit("shardkv.group.statemachine.two_phase_commit", "ttl = KEEP_TTL if", "ttl = 0 if"),
         ("ttl",),
     ),
     "the patterns for internal keys stop at a newline": (

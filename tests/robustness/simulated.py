@@ -29,21 +29,21 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes import files
 from shardkv.errors import Unauthenticated
-from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.group.migration import driver as migration_driver
+from shardkv.group.migration.peers import Peers
+from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.http import files as http_files
-from shardkv.migration import driver as migration_driver
-from shardkv.migration.peers import Peers
 from shardkv.node import file_gc
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol.access import Identity
 from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
-from shardkv.server.key_expiry import KeyExpirer
 from simulator.cluster import SimCluster, SimNode
 from tests.robustness.frontends import backups, grpc_api, http_api, python_client, redis_api
 from tests.robustness.frontends.replies import encode

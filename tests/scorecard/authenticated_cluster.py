@@ -11,7 +11,7 @@ def rows() -> list[Row]:
                  "            self._sink.write(line)\n"), ("test",),
             tests("tests/shardkv/node/auth/test_audit.py::test_blocked_audit_file_does_not_block_callers")),
         Row("P14", "`ctl recover` reverts to the survivor's user table",
-            Edit("shardkv.recovery.recover_group",
+            Edit("shardkv.cluster.recovery.recover_group",
                  "known if known.version > stored.version else stored", "stored"), ("test",),
             tests("tests/simulation/test_recover.py::"
                   "test_removed_user_stays_removed_after_controller_recovery"

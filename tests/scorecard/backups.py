@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-PREFIX = "shardkv/backup/test_prefix_restore.py::test_"
-FILES = "shardkv/backup/test_history_files.py::test_"
+PREFIX = "shardkv/cluster/backup/test_prefix_restore.py::test_"
+FILES = "shardkv/cluster/backup/test_history_files.py::test_"
 FOLLOW = "simulation/test_continuous_backup.py::test_"
-VERSIONS = "shardkv/backup/test_restored_versions.py::test_"
+VERSIONS = "shardkv/cluster/backup/test_restored_versions.py::test_"
 EXACT = "simulation/test_exact_backups.py::test_"
 
 _ROWS = (
@@ -30,78 +30,84 @@ _ROWS = (
     (
         "L04", "a point is accepted although a commit index changed",
         EXACT + "a_write_between_hold_and_release_voids_the_point",
-        Edit("shardkv.backup.points", "commits[gid] != position.index", "False"),
+        Edit("shardkv.cluster.backup.points", "commits[gid] != position.index", "False"),
     ),
     (
         "L05", "a leader confirms a commit index in another term",
         EXACT + "a_leader_that_is_replaced_during_its_barrier_confirms_nothing",
-        Edit("shardkv.backup.holds", "not replica.is_leader or replica.core.term != commit.term",
+        Edit("shardkv.cluster.backup.holds",
+             "not replica.is_leader or replica.core.term != commit.term",
              "False"),
     ),
     (
         "L06", "a leader confirms a commit index without a read barrier",
         EXACT + "a_leader_without_a_quorum_confirms_nothing",
-        Edit("shardkv.backup.holds", "await _pass_barriers(groups)\n        for", "for"),
+        Edit("shardkv.cluster.backup.holds", "await _pass_barriers(groups)\n        for", "for"),
     ),
     (
         "L07", "a hold lasts as long as the backup asks",
         EXACT + "a_hold_ends_by_itself_however_often_it_is_requested",
-        Edit("shardkv.backup.holds", "call_later(seconds, self.end)", "call_later(2, self.end)"),
+        Edit("shardkv.cluster.backup.holds",
+             "call_later(seconds, self.end)", "call_later(2, self.end)"),
     ),
     (
         "L08", "holds have no budget",
         EXACT + "holds_take_a_bounded_share_of_the_time",
-        Edit("shardkv.backup.holds", "if self._budget < seconds:", "if False:"),
+        Edit("shardkv.cluster.backup.holds", "if self._budget < seconds:", "if False:"),
     ),
     (
         "L09", "groups are held for one that has no quorum",
         EXACT + "no_group_is_held_while_another_has_no_quorum",
-        Edit("shardkv.backup.points", "_positions(groups, 0)", "_positions(groups, 400)"),
+        Edit("shardkv.cluster.backup.points", "_positions(groups, 0)", "_positions(groups, 400)"),
     ),
     (
         "L10", "a frozen shard is backed up although its destination has taken over",
         EXACT + "a_shard_is_taken_from_its_only_current_copy",
-        Edit("shardkv.backup.settling", "destination.taken_in >= source.number", "False"),
+        Edit("shardkv.cluster.backup.settling", "destination.taken_in >= source.number", "False"),
     ),
     (
         "L11", "a backup aborts a participant whose transaction has committed",
         EXACT + "a_prepared_transaction_follows_its_commit_record[True]",
-        Edit("shardkv.backup.settling", "id_, id_ in committed)", "id_, False)"),
+        Edit("shardkv.cluster.backup.settling", "id_, id_ in committed)", "id_, False)"),
     ),
     (
         "L12", "a backup commits a participant whose transaction is undecided",
         EXACT + "a_prepared_transaction_follows_its_commit_record[False]",
-        Edit("shardkv.backup.settling", "id_, id_ in committed)", "id_, True)"),
+        Edit("shardkv.cluster.backup.settling", "id_, id_ in committed)", "id_, True)"),
     ),
     (
         "L13", "a backup's snapshots need not have the indexes of its point",
         EXACT + "a_snapshot_must_have_the_index_of_the_point",
-        Edit("shardkv.backup.create", "if source.last != point.entries[gid]:", "if False:"),
+        Edit("shardkv.cluster.backup.create", "if source.last != point.entries[gid]:", "if False:"),
     ),
     (
         "L14", "a segment need not continue its predecessor",
         FILES + "a_replaced_segment_breaks_the_chain",
-        Edit("shardkv.backup.history.segments", "segment.header.previous != previous", "False"),
+        Edit("shardkv.cluster.backup.history.segments",
+             "segment.header.previous != previous", "False"),
     ),
     (
         "L15", "a segment's body is not checked",
         FILES + "damage_to_any_file_names_it_and_the_last_good_point[body altered]",
-        Edit("shardkv.backup.history.segments", "body is not None and hash", "False and hash"),
+        Edit("shardkv.cluster.backup.history.segments",
+             "body is not None and hash", "False and hash"),
     ),
     (
         "L16", "a segment may be renamed",
         FILES + "a_renamed_segment_does_not_change_the_time_of_its_point",
-        Edit("shardkv.backup.history.segments", "if header.path != path:", "if False:"),
+        Edit("shardkv.cluster.backup.history.segments", "if header.path != path:", "if False:"),
     ),
     (
         "L17", "a point is extracted although the logs do not reach it",
         FILES + "a_point_that_lacks_entries_is_refused",
-        Edit("shardkv.backup.history.replay", "self._check_positions(segment.header)", "pass"),
+        Edit("shardkv.cluster.backup.history.replay",
+             "self._check_positions(segment.header)", "pass"),
     ),
     (
         "L18", "an earlier point stands in for a missing one",
         FILES + "a_time_whose_point_may_be_missing_is_refused",
-        Edit("shardkv.backup.history.catalog", "    _check_no_point_is_missing(best, time)\n", ""),
+        Edit("shardkv.cluster.backup.history.catalog",
+             "    _check_no_point_is_missing(best, time)\n", ""),
     ),
     (
         "L19", "nodes retain no log for a backup",
@@ -126,57 +132,60 @@ _ROWS = (
     (
         "L23", "a damaged successor lets a series be pruned",
         FILES + "a_damaged_successor_covers_nothing",
-        Edit("shardkv.backup.history.pruning", "check_files(target, point.series)", "pass"),
+        Edit("shardkv.cluster.backup.history.pruning", "check_files(target, point.series)", "pass"),
     ),
     (
         "L24", "a recent series is pruned because a wrong clock labeled it as old",
         FILES + "a_series_goes_only_if_a_later_one_covers_the_window",
-        Edit("shardkv.backup.history.pruning", "<= _controller_index(target, cover)", ">= 0"),
+        Edit("shardkv.cluster.backup.history.pruning",
+             "<= _controller_index(target, cover)", ">= 0"),
     ),
     (
         "L25", "a jump of the clock makes every series expire",
         FILES + "a_clock_that_is_far_ahead_deletes_nothing",
-        Edit("shardkv.backup.history.pruning", "now - time - pause", "now - time"),
+        Edit("shardkv.cluster.backup.history.pruning", "now - time - pause", "now - time"),
     ),
     (
         "L26", "the series of other clusters are pruned",
         FILES + "pruning_deletes_only_its_own_series[other cluster]",
-        Edit("shardkv.backup.history.pruning", "owner == cluster", "True"),
+        Edit("shardkv.cluster.backup.history.pruning", "owner == cluster", "True"),
     ),
     (
         "L27", "a series to which a file was added is pruned",
         FILES + "pruning_deletes_only_its_own_series[foreign file]",
-        Edit("shardkv.backup.history.pruning", "_check_no_other_files(branches[0])", "pass"),
+        Edit("shardkv.cluster.backup.history.pruning",
+             "_check_no_other_files(branches[0])", "pass"),
     ),
     (
         "L28", "a node holds writes for a point that another node cannot afford",
         EXACT + "no_node_holds_while_another_has_no_budget",
-        Edit("shardkv.backup.points", "<= self._budget_ms", ">= 0"),
+        Edit("shardkv.cluster.backup.points", "<= self._budget_ms", ">= 0"),
     ),
     (
         "L29", "a restarted backup deletes any file that ends in .partial",
         FOLLOW + "a_restarted_backup_continues_without_a_new_snapshot",
-        Edit("shardkv.backup.history.follower", "segments.is_partial,", "lambda n: 'ial' in n,"),
+        Edit("shardkv.cluster.backup.history.follower",
+             "segments.is_partial,", "lambda n: 'ial' in n,"),
     ),
     (
         "RV1", "a restore skips only one configuration",
         VERSIONS + "a_recovery_in_the_last_skipped_configuration_is_covered",
-        Edit("shardkv.backup.restore", "return known + CONFIGS_SKIPPED", "return 0"),
+        Edit("shardkv.cluster.backup.restore", "return known + CONFIGS_SKIPPED", "return 0"),
     ),
     (
         "RV2", "a restore ignores earlier restores",
         VERSIONS + "versions_rise_in_any_order_of_events[0]",
-        Edit("shardkv.backup.restore", "in found if one", "in ()"),
+        Edit("shardkv.cluster.backup.restore", "in found if one", "in ()"),
     ),
     (
         "T26", "the fallback backup starts while participants are prepared",
         EXACT + "the_fallback_waits_for_prepared_participants",
-        Edit("shardkv.backup.staggered", "in paused.waiting:", "in ():"),
+        Edit("shardkv.cluster.backup.staggered", "in paused.waiting:", "in ():"),
     ),
     (
         "T31", "the fallback backup does not recheck that transactions stayed paused",
         EXACT + "the_fallback_notices_a_transaction_between_its_snapshots",
-        Edit("shardkv.backup.staggered", "if has_txns and await", "if False and await"),
+        Edit("shardkv.cluster.backup.staggered", "if has_txns and await", "if False and await"),
     ),
 )  # fmt: skip
 

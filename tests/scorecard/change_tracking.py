@@ -3,12 +3,12 @@
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-MACHINE = "shardkv.statemachine.store_machine"
-TRANSACTIONS = "shardkv.statemachine.transactions"
-TWO_PHASE_COMMIT = "shardkv.statemachine.two_phase_commit"
-TTL_COMMANDS = "shardkv.statemachine.ttl_commands"
-CHANGE_LOG = "shardkv.statemachine.change_log"
-FILE = "tests/shardkv/migration/test_commands_during_move.py::"
+MACHINE = "shardkv.group.statemachine.store_machine"
+TRANSACTIONS = "shardkv.group.statemachine.transactions"
+TWO_PHASE_COMMIT = "shardkv.group.statemachine.two_phase_commit"
+TTL_COMMANDS = "shardkv.group.statemachine.ttl_commands"
+CHANGE_LOG = "shardkv.group.statemachine.change_log"
+FILE = "tests/shardkv/group/migration/test_commands_during_move.py::"
 TRACKED = "self.track_changes(held, rows)"
 
 

@@ -17,16 +17,16 @@ from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
 from shardkv.client.recipes.locks import Claim
 from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Stage, WatchState
+from shardkv.group.server import key_expiry
+from shardkv.group.server.change_feed import ChangeFeed
+from shardkv.group.server.key_expiry import ShardClocks, SteadyClock
+from shardkv.group.statemachine import ttl_commands, two_phase_commit
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.transaction_table import PreparedWrite
+from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import ExpireKeys
-from shardkv.server import key_expiry
-from shardkv.server.change_feed import ChangeFeed
-from shardkv.server.key_expiry import ShardClocks, SteadyClock
-from shardkv.statemachine import ttl_commands, two_phase_commit
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.transaction_table import PreparedWrite
-from shardkv.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.transactions import TxnResult
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs

@@ -10,8 +10,8 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 WATCHES = "tests/simulation/test_watch_bounds.py::test_all_changes_arrive_despite_tiny_limits[{}]"
-VERDICTS = "tests/shardkv/verify/test_verdicts.py"
-INSPECTING = "tests/shardkv/verify/test_scrubber.py"
+VERDICTS = "tests/shardkv/cluster/verify/test_verdicts.py"
+INSPECTING = "tests/shardkv/cluster/verify/test_scrubber.py"
 FILES = (
     "tests/shardkv/client/recipes/test_files_model.py::"
     "test_files_stay_complete_and_leak_no_chunks_under_faults[0]"
@@ -24,20 +24,21 @@ LEASES = "tests/shardkv/client/recipes/test_leases.py"
 TOGETHER = "tests/shardkv/client/txn/test_snapshots.py"
 LEFT = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
 LOCKS = "tests/simulation/test_lock_runs.py::test_counter_under_lock_loses_no_update_in_short_run"
-LIFETIMES = "tests/shardkv/statemachine/test_ttl.py"
+LIFETIMES = "tests/shardkv/group/statemachine/test_ttl.py"
 CACHE = "tests/simulation/test_cache.py"
 
 _ROWS = (
     (
         "W01", "a leader treats evicted changes as still available", WATCHES,
-        Edit("shardkv.server.change_feed", "(_, key), self.since = last", "(_, key), _ = last"),
+        Edit("shardkv.group.server.change_feed",
+             "(_, key), self.since = last", "(_, key), _ = last"),
     ),
     (
         "W02", "a full reply omits the changes of its last entry",
-        "tests/shardkv/server/test_change_feed.py::"
+        "tests/shardkv/group/server/test_change_feed.py::"
         "test_full_reply_ends_at_an_entry_boundary",
         Edit(
-            "shardkv.server.change_feed",
+            "shardkv.group.server.change_feed",
             "for each, at in found if at <= applied]",
             "for each, at in found if at < applied]",
         ),
@@ -49,7 +50,7 @@ _ROWS = (
     (
         "W04", "waiting watches are not notified when a shard leaves", LEFT,
         Edit(
-            "shardkv.server.change_feed",
+            "shardkv.group.server.change_feed",
             "self._waiters.wake_all()  # some watches may need a redirect",
             "pass",
         ),
@@ -57,30 +58,30 @@ _ROWS = (
     (
         "W05", "half of the voters can declare a replica divergent", VERDICTS,
         Edit(
-            "shardkv.verify.comparison",
+            "shardkv.cluster.verify.comparison",
             "for node in holders) > len(voters)",
             "for node in holders) >= len(voters)",
         ),
     ),
     (
         "W06", "a replica is re-created while another one is unresponsive", VERDICTS,
-        Edit("shardkv.verify.scrubber", "and not again.skipped and", "and"),
+        Edit("shardkv.cluster.verify.scrubber", "and not again.skipped and", "and"),
     ),
     (
         "W07", "states captured in different terms are compared", VERDICTS,
         Edit(
-            "shardkv.verify.comparison",
+            "shardkv.cluster.verify.comparison",
             "(reply.index, reply.term) != (marked.index, marked.term)",
             "reply.index != marked.index",
         ),
     ),
     (
         "W08", "a replica's data is deleted without proof that others have it", VERDICTS,
-        Edit("shardkv.verify.replica_eviction", "now[1].term == mark.term and ", ""),
+        Edit("shardkv.cluster.verify.replica_eviction", "now[1].term == mark.term and ", ""),
     ),
     (
         "W09", "a former leader reports a divergence indefinitely", INSPECTING,
-        Edit("shardkv.verify.scrubber", "if one[0] not in led]", "if not led]"),
+        Edit("shardkv.cluster.verify.scrubber", "if one[0] not in led]", "if not led]"),
     ),
     (
         "W10", "the collector does not recheck a newly committed file", CLEANER,
@@ -150,12 +151,12 @@ _ROWS = (
     ),
     (
         "W20", "the holder is chosen from only the start of a long queue", LOCKS,
-        Edit("shardkv.server.locks", "if not queue.is_complete:", "if False:"),
+        Edit("shardkv.group.server.locks", "if not queue.is_complete:", "if False:"),
     ),
     (
         "W21", "due keys beyond the first scan are never expired", LIFETIMES,
         Edit(
-            "shardkv.statemachine.ttl",
+            "shardkv.group.statemachine.ttl",
             "self.next_check, self._index_lo = check_at, self._index_key(check_at, key)",
             "pass",
         ),

@@ -8,7 +8,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 BYSTANDERS = "shardkv/test_deletions.py::test_"
-RETENTION = "shardkv/backup/test_retention.py::test_"
+RETENTION = "shardkv/cluster/backup/test_retention.py::test_"
 SLOW_LINKS = "simulation/test_slow_links.py::test_"
 LARGE_VALUES = "raft/disk/test_large_values.py::test_"
 DATA_STORE = "raft/disk/test_data_store.py::test_"
@@ -55,9 +55,9 @@ _ROWS = (
     ),
     (
         "N08", "an idempotency record is deleted before it expires",
-        "shardkv/statemachine/test_idempotency.py::test_"
+        "shardkv/group/statemachine/test_idempotency.py::test_"
         "expiry_spares_a_record_that_is_a_millisecond_younger",
-        Edit("shardkv.statemachine.idempotency", "(age - RETENTION_MS + 1)",
+        Edit("shardkv.group.statemachine.idempotency", "(age - RETENTION_MS + 1)",
              "(age - RETENTION_MS + 2)"),
     ),
     (
@@ -107,32 +107,35 @@ _ROWS = (
     (
         "N17", "retention deletes the backups of other clusters",
         RETENTION + "nothing_else_is_deleted",
-        Edit("shardkv.backup.retention", "(own.cluster, ", "(manifest.cluster, "),
+        Edit("shardkv.cluster.backup.retention", "(own.cluster, ", "(manifest.cluster, "),
     ),
     (
         "N18", "retention deletes manual and renamed backups",
         RETENTION + "nothing_else_is_deleted",
-        Edit("shardkv.backup.retention", "cluster, path.stem)", "cluster, manifest.rotated_as)"),
+        Edit("shardkv.cluster.backup.retention",
+             "cluster, path.stem)", "cluster, manifest.rotated_as)"),
     ),
     (
         "N19", "retention deletes a backup to which a file was added",
         RETENTION + "nothing_else_is_deleted",
-        Edit("shardkv.backup.retention", "_check_no_other_files(path, manifest)", "pass"),
+        Edit("shardkv.cluster.backup.retention", "_check_no_other_files(path, manifest)", "pass"),
     ),
     (
         "N20", "a backup clears unrelated files from its temporary directory",
         RETENTION + "a_backup_never_clears_files_that_are_not_its_leftovers",
-        Edit("shardkv.backup.files", "if name not in (LOCK, manifests.NAME) and", "if False and"),
+        Edit("shardkv.cluster.backup.files",
+             "if name not in (LOCK, manifests.NAME) and", "if False and"),
     ),
     (
         "N21", "a backup clears a complete backup that has the name of its temporary directory",
         RETENTION + "a_backup_never_clears_files_that_are_not_its_leftovers",
-        Edit("shardkv.backup.files", "if manifests.NAME in names and", "if False and"),
+        Edit("shardkv.cluster.backup.files", "if manifests.NAME in names and", "if False and"),
     ),
     (
         "N22", "a restore clears any directory that has the name of its temporary directory",
         BYSTANDERS + "a_restore_clears_its_temporary_directory_only_if_it_has_the_marker",
-        Edit("shardkv.backup.restore", "not file_checks.exists(staging / RESTORE_LOCK)", "False"),
+        Edit("shardkv.cluster.backup.restore",
+             "not file_checks.exists(staging / RESTORE_LOCK)", "False"),
     ),
     (
         "N23", "an export replaces a file that appeared while it was running",
@@ -147,8 +150,9 @@ _ROWS = (
     ),
     (
         "N25", "dropping old tokens keeps an expired token instead of the valid one",
-        "shardkv/admin/test_lockouts.py::test_dropping_old_tokens_keeps_the_newest_valid_one",
-        Edit("shardkv.admin.users", "user.tokens) if not one.is_expired(now))", "user.tokens))"),
+        "shardkv/cluster/admin/test_lockouts.py::test_dropping_old_tokens_keeps_the_newest_valid_one",
+        Edit("shardkv.cluster.admin.users",
+             "user.tokens) if not one.is_expired(now))", "user.tokens))"),
     ),
     (
         "N26", "a failed user change deletes a token file that it did not create",
@@ -210,8 +214,8 @@ _ROWS = (
     ),
     (
         "N37", "a group is discarded although one of its replicas has held a shard",
-        "shardkv/healing/test_unjoined_groups.py::test_a_group_stays_if_a_replica_has_held_a_shard",
-        Edit("shardkv.healing.unjoined_groups", "if group.may_hold_data:", "if False:"),
+        "shardkv/cluster/healing/test_unjoined_groups.py::test_a_group_stays_if_a_replica_has_held_a_shard",
+        Edit("shardkv.cluster.healing.unjoined_groups", "if group.may_hold_data:", "if False:"),
     ),
 )  # fmt: skip
 

@@ -6,7 +6,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 TESTS = "tests/labrpc/test_direct_port.py::"
-PORT = "labrpc.grpc.direct_port"
+PORT = "labrpc.grpc.direct.direct_port"
 STREAM = "labrpc.grpc.message_stream"
 MOVE = "tests/labrpc/test_stream_upgrade.py::test_the_move_neither_loses_nor_reorders_a_message"
 

@@ -15,9 +15,9 @@ from tests.drills.model import (
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-_CATALOG: Final = "shardkv.backup.history.catalog"
-_ERRORS: Final = "shardkv.backup.history.errors"
-_FOLLOWER: Final = "shardkv.backup.history.follower"
+_CATALOG: Final = "shardkv.cluster.backup.history.catalog"
+_ERRORS: Final = "shardkv.cluster.backup.history.errors"
+_FOLLOWER: Final = "shardkv.cluster.backup.history.follower"
 _TEST: Final = "tests/drills/test_drills.py::test_a_stored_drill_ends_with_the_right_data"
 _CONTINUE_COPIES: Final = Edit(_FOLLOWER, " and s.name.endswith(self._env.tag.hex())", "")
 
@@ -46,11 +46,12 @@ MUTATIONS: Final = (
              [Edit(_ERRORS, "(PermissionError,), 1,", "(PermissionError,), 0,")]),
     Mutation("DR4", "a continuous backup does not report a target that hangs",
              "hung-target", SILENT_FOLLOWER,
-             [Edit("shardkv.backup.history.series_writer", "SLOW_SECONDS: Final = 15.0",
+             [Edit("shardkv.cluster.backup.history.series_writer", "SLOW_SECONDS: Final = 15.0",
                    "SLOW_SECONDS: Final = 1e6")]),
     Mutation("DR5", "a restore skips only one configuration's versions",
              "restore-after-recovery", OLD_VERSION,
-             [Edit("shardkv.backup.restore", "return known + CONFIGS_SKIPPED", "return 0")]),
+             [Edit("shardkv.cluster.backup.restore",
+                   "return known + CONFIGS_SKIPPED", "return 0")]),
     Mutation("DR6", "`backup list` omits a second delete of the same prefix",
              "second-delete", WRONG_DATA,
              [Edit(_CATALOG, "if is_repeat or ", "if ")]),

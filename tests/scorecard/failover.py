@@ -33,7 +33,7 @@ _ROWS = (
     (
         "A33", "a closed connection alone is reported as a dead peer",
         TRANSPORT + "test_two_probes_in_a_row_must_be_rejected",
-        Edit("labrpc.grpc.liveness", "elif await _is_refusing(address):", "elif True:"),
+        Edit("labrpc.grpc.client.liveness", "elif await _is_refusing(address):", "elif True:"),
     ),
     (
         "A34", "a peer is reported down while its own stream is open",

@@ -6,9 +6,9 @@ import pytest
 
 from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.status import RaftStatus
-from shardkv.admin import replication_factor
-from shardkv.healing import leader_placement
-from shardkv.healing.context import PlanningContext
+from shardkv.cluster.admin import replication_factor
+from shardkv.cluster.healing import leader_placement
+from shardkv.cluster.healing.context import PlanningContext
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
@@ -24,11 +24,11 @@ def rows() -> list[Row]:
     return [
         Row("V01", "leaders are colocated regardless of node load",
             lambda p: p.setattr(leader_placement, "TARGET_UTILIZATION", 9.0), ("test",),
-            tests("tests/shardkv/healing/test_planner.py::"
+            tests("tests/shardkv/cluster/healing/test_planner.py::"
                   "test_groups_on_the_same_nodes_colocate_their_leaders")),
         Row("V02", "a leader moves to an event loop that it would saturate",
             lambda p: p.setattr(leader_placement, "GAIN", -1.0),
-            ("test",), tests("tests/shardkv/healing/test_planner.py::"
+            ("test",), tests("tests/shardkv/cluster/healing/test_planner.py::"
                              "test_leader_placement_converges_under_any_load")),
         Row("V03", "colocated groups use independent election timeouts",
             each_replica_waits_as_it_likes, ("test",),
@@ -40,34 +40,35 @@ def rows() -> list[Row]:
                   "test_stopping_node_transfers_all_groups_to_one_node")),
         Row("V05", "a replica is rebalanced while another one lags",
             lambda p: p.setattr(PlanningContext, "is_caught_up", lambda self, group: True),
-            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+            ("test",), tests("tests/shardkv/cluster/healing/test_growth.py::"
                              "test_a_replica_stays_while_another_one_lags")),
         Row("V06", "a group that has left is replaced by a new one",
-            Edit("shardkv.healing.group_count", "if group.gid in growth.known]",
+            Edit("shardkv.cluster.healing.group_count", "if group.gid in growth.known]",
                  "if group.gid in growth.joined]"),
-            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+            ("test",), tests("tests/shardkv/cluster/healing/test_growth.py::"
                              "test_a_group_that_has_left_is_neither_joined_again_nor_replaced")),
         Row("V07", "an outage causes new groups",
-            Edit("shardkv.healing.group_count", "if node.node not in present", "if False"),
-            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+            Edit("shardkv.cluster.healing.group_count", "if node.node not in present", "if False"),
+            ("test",), tests("tests/shardkv/cluster/healing/test_growth.py::"
                 "test_new_node_relieves_the_node_that_replaced_a_dead_one")),
         Row("V08", "a replica moves into a failure domain that its group already uses",
-            Edit("shardkv.healing.preconditions", "elif not after.covers(before):", "elif False:"),
-            ("test",), tests("tests/shardkv/healing/test_preconditions.py::"
+            Edit("shardkv.cluster.healing.preconditions",
+                 "elif not after.covers(before):", "elif False:"),
+            ("test",), tests("tests/shardkv/cluster/healing/test_preconditions.py::"
                              "test_the_planner_drops_a_harmful_step_that_a_rule_has_not_checked")),
         Row("V09", "scale-out restores a replica that an operator removed",
             lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
                 copies: wishes),
-            ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"
+            ("test",), tests("tests/shardkv/cluster/admin/test_replication_factor.py::"
                              "test_replication_factor_is_lowered_before_removing_a_voter")),
         Row("V30", "leaders move between nodes that share a CPU quota",
-            Edit("shardkv.healing.load_meter", "waited - stopped + shared",
+            Edit("shardkv.cluster.healing.load_meter", "waited - stopped + shared",
                  "waited - stopped"),
-            ("test",), tests("tests/shardkv/healing/test_load_meter.py::"
+            ("test",), tests("tests/shardkv/cluster/healing/test_load_meter.py::"
                 "test_a_leader_at_its_quota_is_relieved_unless_the_quota_is_shared")),
         Row("V31", "shards move to a group whose size is unknown",
-            Edit("shardkv.healing.shard_samples", "not reporting.issuperset(view.owners)",
+            Edit("shardkv.cluster.healing.shard_samples", "not reporting.issuperset(view.owners)",
                  "False"),
-            ("test",), tests("tests/shardkv/healing/test_shard_placement.py::"
+            ("test",), tests("tests/shardkv/cluster/healing/test_shard_placement.py::"
                 "test_sizes_count_only_if_every_owner_reports_them_and_a_node_stores_enough")),
     ]  # fmt: skip

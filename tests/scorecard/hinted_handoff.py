@@ -3,9 +3,9 @@
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests
 
-KEEPER, WRITES = "shardkv.hinted_handoff.queue", "shardkv.hinted_handoff.writes"
-COPIES, VIEW = "shardkv.client.siblings", "shardkv.hinted_handoff.view"
-OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
+KEEPER, WRITES = "shardkv.node.hinted_handoff.queue", "shardkv.node.hinted_handoff.writes"
+COPIES, VIEW = "shardkv.client.siblings", "shardkv.node.hinted_handoff.view"
+OWN, MACHINE = "shardkv.client.own_writes", "shardkv.group.statemachine.store_machine"
 SCENARIOS = "tests/simulation/test_hinted_handoff.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"
 MERGING = SCENARIOS + "conflict_keeps_siblings_and_merge_removes_only_seen_ones"

@@ -13,7 +13,7 @@ FENCED = "cli/test_fenced_clerk.py::test_"
 _ROWS = (
     (
         "I01", "a range delete takes internal rows", BULK,
-        "statemachine.range_delete", "has_ttl) is not RowKind.USER:", "has_ttl) is None:",
+        "group.statemachine.range_delete", "has_ttl) is not RowKind.USER:", "has_ttl) is None:",
     ),
     (
         "I02", "a segment's name is taken as proof", BULK,
@@ -29,7 +29,7 @@ _ROWS = (
     ),
     (
         "I05", "the segments of a deleted head stay", BULK,
-        "statemachine.range_delete", "DEFER if is_head", "DELETE if is_head",
+        "group.statemachine.range_delete", "DEFER if is_head", "DELETE if is_head",
     ),
     (
         "I06", "the segments of a head that exists are deleted",
@@ -52,13 +52,14 @@ _ROWS = (
     (
         "I10", "an older client's range delete takes segments during an upgrade",
         KEYS + "during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_a_segment",
-        "statemachine.range_delete", "in filter(is_segment_key, step.keys)", "in step.keys[:0]",
+        "group.statemachine.range_delete", "in filter(is_segment_key, step.keys)",
+        "in step.keys[:0]",
     ),
     (
         "I11", "a range delete that was logged at level 6 replays by the rules of level 7",
-        "statemachine/test_range_delete_steps.py::test_"
+        "group/statemachine/test_range_delete_steps.py::test_"
         "a_logged_step_replays_by_the_rules_of_its_level",
-        "statemachine.store_machine", "command, rows, self.level)", "command, rows, 7)",
+        "group.statemachine.store_machine", "command, rows, self.level)", "command, rows, 7)",
     ),
     (
         "I12", "a watch reports internal rows", KEYS + "a_watch_reports_what_a_listing_shows",
@@ -66,7 +67,7 @@ _ROWS = (
     ),
     (
         "I13", "a count includes internal rows", BULK,
-        "server.ranges", "count - with_form", "count",
+        "group.server.ranges", "count - with_form", "count",
     ),
     (
         "I14", "a listing shows a common prefix that has only internal rows",
@@ -76,7 +77,7 @@ _ROWS = (
     (
         "I15", "an import writes internal rows",
         KEYS + "an_import_writes_no_internal_row_that_a_file_has_by_itself",
-        "interchange.omissions", "return OMISSIONS[form]", "return None",
+        "client.interchange.omissions", "return OMISSIONS[form]", "return None",
     ),
     (
         "I16", "a cache keeps a row that its watch omits",

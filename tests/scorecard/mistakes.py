@@ -1,8 +1,8 @@
 """Apply small mutations to a file, one at a time, and report those that no test detects.
 
-    python -m tests.scorecard.mistakes shardkv/server/change_feed.py
-    python -m tests.scorecard.mistakes shardkv/server/change_feed.py tests/shardkv/server
-    python -m tests.scorecard.mistakes shardkv --some 100
+    python -m tests.scorecard.mistakes shardkv/group/server/change_feed.py
+    python -m tests.scorecard.mistakes shardkv/group/server/change_feed.py
+    tests/shardkv/group/server python -m tests.scorecard.mistakes shardkv --some 100
 
 The mutations imitate common mistakes: an off-by-one error, a wrong comparison, an omitted condition
 or line, or a branch that is never taken. Review the survivors, because some of them do not change

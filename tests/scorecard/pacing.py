@@ -4,11 +4,11 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 MOVES = "tests/simulation/test_paced_moves.py::"
-BUDGET = "tests/shardkv/server/test_move_budget.py::"
+BUDGET = "tests/shardkv/group/server/test_move_budget.py::"
 LOW_SPACE = MOVES + "test_a_group_stops_pulling_while_any_member_is_low_on_space"
 FROZEN = MOVES + "test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_space"
-DRIVER, SOURCE = "shardkv.migration.driver", "shardkv.server.transfer_source"
-POLICY, THROTTLE = "shardkv.server.move_budget", "shardkv.server.transfer_throttle"
+DRIVER, SOURCE = "shardkv.group.migration.driver", "shardkv.group.server.transfer_source"
+POLICY, THROTTLE = "shardkv.group.server.move_budget", "shardkv.group.server.transfer_throttle"
 
 _ROWS = (
     (
@@ -18,7 +18,8 @@ _ROWS = (
     ),
     (
         "Y02", "applying a chunk is not charged to the budget",
-        Edit("shardkv.server.group_machine", "self._store.chunks_staged != chunks_before", "False"),
+        Edit("shardkv.group.server.group_machine",
+             "self._store.chunks_staged != chunks_before", "False"),
         MOVES + "test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows",
     ),
     (

@@ -4,12 +4,12 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 DOORS = "tests/shardkv/node/auth/test_permissions_on_all_endpoints.py::"
-PREFIXES = "tests/shardkv/server/test_authorization.py::"
+PREFIXES = "tests/shardkv/group/server/test_authorization.py::"
 HTTP = "tests/shardkv/http/test_users.py::"
 TWIN = DOORS + "test_limited_user_matches_model_on_every_endpoint[0]"
 FILES = PREFIXES + "test_knowing_a_file_id_does_not_allow_modifying_the_file"
 TWO_USERS = PREFIXES + "test_user_cannot_resolve_another_users_transaction"
-LIMITED = "shardkv.server.authorization"
+LIMITED = "shardkv.group.server.authorization"
 OPERATIONS = "shardkv.access.operations"
 STORE = "shardkv.node.auth.authorized_store"
 MATRIX = (

@@ -123,11 +123,11 @@ _ROWS = (
     ),
     (
         "A61", "a snapshot of several keys relies on the lease", USERS + "[snapshot]",
-        Edit("shardkv.server.group", "_uses_leases and len(operations) == 1", "_uses_leases"),
+        Edit("shardkv.group.server.group", "_uses_leases and len(operations) == 1", "_uses_leases"),
     ),
     (
         "A62", "the store's own reads rely on the lease", USERS + "[file_gc]",
-        Edit("shardkv.server.group", " and not frame.marks", ""),
+        Edit("shardkv.group.server.group", " and not frame.marks", ""),
     ),
     (
         "A63", "a snapshot across groups relies on the lease", USERS + "[locked_snapshot]",

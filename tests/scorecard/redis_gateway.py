@@ -78,7 +78,7 @@ _ROWS = (
     (
         "Q17", "a short message overtakes a long one that did not fit",
         "pubsub.py::test_small_message_does_not_overtake_large_ones",
-        "..server.change_feed", "if fits else -1", "if fits else bytes_left",
+        "..group.server.change_feed", "if fits else -1", "if fits else bytes_left",
     ),
     (
         "Q32", "a replaced key keeps a TTL that was set after it was read",

@@ -13,8 +13,8 @@ from raft.host.read_barriers import ReadBarriers
 from raft.host.staleness import Staleness
 from raft.types import Role
 from shardkv.client.listing import Scan
-from shardkv.server.reads import ReplicaReads
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.server.reads import ReplicaReads
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.scenario import ScenarioConfig
 from simulator.scenario import play as play_cluster
 from simulator.workload import WorkloadConfig
@@ -156,10 +156,10 @@ def rows() -> list[Row]:
             tests("tests/raft/test_freshness.py::"
                   "test_reply_counts_only_once_its_index_is_applied")),
         Row("J06", "causal tokens are ignored", marks_are_ignored, ("test", "C6"),
-            tests("tests/shardkv/server/test_replica_reads.py::"
+            tests("tests/shardkv/group/server/test_replica_reads.py::"
                   "test_session_read_ahead_of_the_replica_waits_for_a_barrier")),
         Row("J07", "causal tokens compare indexes without epochs", marks_are_indexes_alone,
-            ("test", "C6"), tests("tests/shardkv/server/test_replica_reads.py::"
+            ("test", "C6"), tests("tests/shardkv/group/server/test_replica_reads.py::"
                                   "test_replica_does_not_cover_a_mark_from_a_newer_epoch")),
         Row("J08", "a listing includes a shard that is not being served", pages_of_whatever_is_here,
             ("C9",), readers()),

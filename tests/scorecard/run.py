@@ -191,7 +191,7 @@ The last column names the check that failed and the trial that was running:
 - *R1*, *S3*, *L2* and similar IDs are invariants, defined in `simulator/invariants.py`.
 - *Group* is one Raft group under faults (`tests/support/chaos.py`).
 - *Migration model* runs the pure state machines of three groups
-  (`tests/shardkv/migration/test_migration_model.py`).
+  (`tests/shardkv/group/migration/test_migration_model.py`).
 - *Transaction model* runs the same state machines and the client's coordinator with cross-group
   transactions (`tests/shardkv/client/txn/test_cross_group_model.py`).
 - *Cluster* is a simulation of the whole system (`python -m labs simulate`).

@@ -25,7 +25,7 @@ from raft.host.envelope import Envelope
 from raft.host.frames import CHECKSUM_BYTES, FrameCodec
 from raft.types import Index, NodeId, Term
 from shardctrler.types import ShardId
-from shardkv.migration.driver import MigrationDriver
+from shardkv.group.migration.driver import MigrationDriver
 from tests.raft import test_field_bugs_elections as elections
 from tests.raft import test_field_bugs_snapshots as snapshots
 from tests.raft import test_field_bugs_transfer as transfer

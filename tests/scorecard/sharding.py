@@ -8,23 +8,23 @@ from typing import Any
 import pytest
 
 import shardctrler.rebalance
-import shardkv.statemachine.ownership
+import shardkv.group.statemachine.ownership
 from raft.disk.overlay import LazyOverlay
 from raft.host.sessions import SessionTable, _Session
 from shardctrler.machine import ControllerMachine
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import VersionMismatch
-from shardkv.migration.peers import Peers
+from shardkv.group.migration.peers import Peers
+from shardkv.group.statemachine import chunks, execution, transitions
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.rows import SESSIONS
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Chunk, cursor_counter
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.statemachine import chunks, execution, transitions
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import SESSIONS
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import NO_COPY, Answer, Append, Code, Put
 from tests.scorecard.trials import Row, cluster, first_of, model, tests
-from tests.shardkv.migration import test_migration_model as migration
+from tests.shardkv.group.migration import test_migration_model as migration
 from tests.support import migration_model
 
 Patch = pytest.MonkeyPatch
@@ -120,7 +120,7 @@ def skip_a_configuration(patch: Patch) -> None:
             self.config = held
         return answer
 
-    decode = shardkv.statemachine.ownership.decode_config
+    decode = shardkv.group.statemachine.ownership.decode_config
     patch.setattr(StoreMachine, "_configure", broken)
 
 
@@ -269,7 +269,7 @@ def rows() -> list[Row]:
         Row("F03", "a chunk from an older configuration is accepted",
             lambda p: _chunks(p, old_numbers), (*COPY, "S7", "L4", "test"),
             first_of(model(20), tests(
-                "tests/shardkv/statemachine/test_shard_moves.py::"
+                "tests/shardkv/group/statemachine/test_shard_moves.py::"
                 "test_late_steps_do_not_affect_a_shard_that_moved_back"))),
         Row("F04", "a duplicate chunk overwrites data", lambda p: _chunks(p, repeated_overwrites),
             (*ONCE, "S7", "S3", "R6"), model()),

@@ -43,7 +43,8 @@ MUTATIONS: Final = (
              Edit(_HEALTH, "get(gid, 0) >= 1000 * STALL_SECONDS", "get(gid, 0) >= 0")),
     Mutation("V67", "`ctl transfer` succeeds without moving the leader",
              "transfer-with-latency", FALSE_SUCCESS,
-             Edit("shardkv.admin.replica_moves", "    if leader == node:", "    if leader:")),
+             Edit("shardkv.cluster.admin.replica_moves",
+                  "    if leader == node:", "    if leader:")),
 )  # fmt: skip
 
 

@@ -26,6 +26,16 @@ from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transaction import ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions, _Replan
+from shardkv.group.server.abandoned_transactions import TransactionResolver
+from shardkv.group.statemachine import execution, transactions, two_phase_commit
+from shardkv.group.statemachine.change_log import ChangeTrackingRows
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.transaction_table import (
+    PreparedPart,
+    PreparedWrite,
+    TransactionTable,
+)
 from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
@@ -37,12 +47,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.server.abandoned_transactions import TransactionResolver
-from shardkv.statemachine import execution, transactions, two_phase_commit
-from shardkv.statemachine.change_log import ChangeTrackingRows
-from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, TransactionTable
 from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
@@ -477,7 +481,7 @@ def rows() -> list[Row]:
             a_resolver_guesses, ORDER, groups()),
         Row("T17", "a snapshot read is not validated", snapshots_are_not_checked, ORDER, groups()),
         Row("T18", "old sessions decide outcomes after data loss", old_sessions_decide, ("test",),
-            tests("tests/shardkv/statemachine/test_two_phase_commit.py::"
+            tests("tests/shardkv/group/statemachine/test_two_phase_commit.py::"
                   "test_recovered_home_rejects_a_late_commit_from_an_old_session")),
         Row("T19", "a backup does not pause new transactions", whole.skip_transaction_pause,
             ("X7",), backups),

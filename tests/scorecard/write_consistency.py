@@ -6,7 +6,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 TESTS = "tests/simulation/test_write_consistency.py::"
-SERVER, CLIENT = "shardkv.server.replica_waits", "shardkv.client.replica_waits"
+SERVER, CLIENT = "shardkv.group.server.replica_waits", "shardkv.client.replica_waits"
 
 _ROWS = (
     (

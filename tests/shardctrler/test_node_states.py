@@ -31,7 +31,7 @@ from shardctrler.node_states import (
 )
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import Directory, NodeAddresses
-from shardkv.admin.cordons import states_after_migration
+from shardkv.cluster.admin.cordons import states_after_migration
 from tests.support.controller_machine import NSHARDS, Controller, ok
 from tests.support.controllers import ControllerWorld
 from tests.support.versions import BEFORE_USERS, FIRST, RELEASE_0_3, version_of

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from shardkv.access.tokens import Credential
-from shardkv.backup import restore
-from shardkv.backup.create import BackupFailed
 from shardkv.cli import demo, users
+from shardkv.cluster.backup import restore
+from shardkv.cluster.backup.create import BackupFailed
 from shardkv.datadir import node_directory
 from shardkv.errors import InvalidArgument, LockLost
 from shardkv.process.log_writer import FileSink

@@ -12,15 +12,15 @@ from typing import Final
 import pytest
 
 import shardkv
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from raft.disk.leveldb import LevelDB
 from raft.disk.preallocation import newest_wal
 from raft.errors import DataUnusable
-from shardkv.backup import files, retention
 from shardkv.cli.main import run
 from shardkv.cli.request import known_locations
 from shardkv.client import credentials
 from shardkv.client_environment import find_endpoints
+from shardkv.cluster.backup import files, retention
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.process.restored import inherited_settings
 from shardkv.settings.values import ConfigError

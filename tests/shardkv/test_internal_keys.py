@@ -9,11 +9,11 @@ from shardctrler.types import ShardId
 from shardkv.cli.fenced_by_env import fenced_clerk
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.import_export import import_file
+from shardkv.client.interchange.omissions import OMISSIONS
+from shardkv.client.interchange.rows import ImportOptions
+from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.errors import LockLost, Unavailable
-from shardkv.interchange.omissions import OMISSIONS
-from shardkv.interchange.rows import ImportOptions
-from shardkv.interchange.writers import WRITERS
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.internal_keys import FORMS, form_of

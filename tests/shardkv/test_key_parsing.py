@@ -7,12 +7,14 @@ from random import Random
 import pytest
 
 from shardkv.access.permissions import KeyPermissions
+from shardkv.client.interchange.csv_escapes import escape_row, unescape
+from shardkv.client.interchange.native import add_prefix
+from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.listing import pinned_shard
 from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.selection import select
-from shardkv.interchange.csv_escapes import escape_row, unescape
-from shardkv.interchange.native import add_prefix
-from shardkv.interchange.redis_segments import parse_head
+from shardkv.group.statemachine.range_delete import _may_be_deleted
+from shardkv.group.statemachine.rows import after_prefix
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol import redis_segments as segments
 from shardkv.protocol.files import HIDDEN
@@ -27,8 +29,6 @@ from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.keyspace_commands import literal_prefix
 from shardkv.routing import SlotRouting, hash_tag, slot_of
-from shardkv.statemachine.range_delete import _may_be_deleted
-from shardkv.statemachine.rows import after_prefix
 from tests.support.internal_rows import ID, collection
 from tests.support.key_names import BYTES, NAMES
 

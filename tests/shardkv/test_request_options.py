@@ -22,8 +22,8 @@ from shardkv import KEEP
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.siblings import read_siblings
-from shardkv.hinted_handoff.writes import sibling_key
 from shardkv.limits import BATCH_OPERATIONS_MAX
+from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.reads import READ, decode_read
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS, decode_wait

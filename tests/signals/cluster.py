@@ -8,12 +8,12 @@ from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.core.leases import LeaseOptions
 from shardctrler.replication_factor import ReplicationFactors
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.readiness import reasons_not_ready
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.group.server.cluster_level import record_first_level
 from shardkv.node.admin_service import AdminService, node_progress
 from shardkv.node.event_log import EventLog, EventRecorder, RecorderContext
 from shardkv.protocol.admin import NodeStatus
-from shardkv.server.cluster_level import record_first_level
 from simulator.cluster import SimCluster, SimNode
 from simulator.observer import Observer
 from tests.signals.network import Network

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.sim.loop import VirtualLoop
 from labrpc.transport import Address
 from shardkv.cli import connection, request

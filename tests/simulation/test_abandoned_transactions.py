@@ -9,8 +9,8 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, ShardId
 from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.group.server import abandoned_transactions
 from shardkv.routing import SlotRouting
-from shardkv.server import abandoned_transactions
 from shardkv.transactions import Add
 from shardkv.types import Put
 from simulator.cluster import SimCluster

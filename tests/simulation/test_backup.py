@@ -16,10 +16,10 @@ from raft.ports import Rows as DiskRows
 from raft.types import GroupId, Term
 from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
-from shardkv.backup.create import BackupCreator, BackupFailed
-from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restore import GroupBootstrap, create_first_replica
-from shardkv.backup.rows import BackupDamaged, check_cut
+from shardkv.cluster.backup.create import BackupCreator, BackupFailed
+from shardkv.cluster.backup.manifest import GroupFile, Manifest, decode, encode
+from shardkv.cluster.backup.restore import GroupBootstrap, create_first_replica
+from shardkv.cluster.backup.rows import BackupDamaged, check_cut
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
 from shardkv.util.backoff import RateLimit

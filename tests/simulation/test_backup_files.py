@@ -7,10 +7,10 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.backup.create import BackupCreator, ConsistentCut
 from shardkv.client.recipes.files import Files
+from shardkv.cluster.backup.create import BackupCreator, ConsistentCut
+from shardkv.group.statemachine.rows import COPIES, DATA_KEY_BYTES
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
-from shardkv.statemachine.rows import COPIES, DATA_KEY_BYTES
 from shardkv.util.backoff import RateLimit
 from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Unknown
-from shardkv.backup.rows import check_cut
+from shardkv.cluster.backup.rows import check_cut
 from shardkv.protocol import admin
 from shardkv.protocol.backup import HOLD, LOG, NEXT, OPEN, PAUSE_TRANSACTIONS, RELEASE, HoldGroups
 from tests.support.backup_runs import Scene, quiet_cluster

@@ -7,8 +7,8 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.backup import staggered
-from shardkv.backup.staggered import TRANSACTION_PAUSE_SECONDS
+from shardkv.cluster.backup import staggered
+from shardkv.cluster.backup.staggered import TRANSACTION_PAUSE_SECONDS
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.types import Put
 from shardkv.util.backoff import RateLimit

@@ -33,6 +33,8 @@ from shardkv.errors import (
     ValueTooLong,
 )
 from shardkv.file_errors import IsAFile
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.transfer_source import TransferSource
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import kv
 from shardkv.protocol.causal_tokens import NO_MARK
@@ -40,8 +42,6 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
 from shardkv.protocol.files import HEAD
 from shardkv.routing import SlotRouting
-from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import TransferSource
 from shardkv.types import KEEP, LOCKED
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig, play

@@ -14,7 +14,7 @@ from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown
-from shardkv.server.authorization import RestrictedCaller
+from shardkv.group.server.authorization import RestrictedCaller
 from shardkv.types import KEEP, Put
 from shardkv.util.backoff import BACKOFF_SECONDS_MAX
 from simulator.cluster import SimCluster

@@ -20,16 +20,16 @@ from labrpc.sim.loop import run
 from raft.ports import Rows
 from raft.types import GroupId
 from shardkv.client.engine.operation import Pending
-from shardkv.migration.peers import Peers
+from shardkv.group.migration.peers import Peers
+from shardkv.group.server.group import ProposalFilter
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.statemachine.change_log import ChangeTrackingRows
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.rows import SESSIONS
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import COPY_END, Install, Mutation
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.server.group import ProposalFilter
-from shardkv.server.group_machine import GroupStateMachine
-from shardkv.statemachine.change_log import ChangeTrackingRows
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import SESSIONS
-from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind

@@ -22,12 +22,13 @@ from raft.host import log_retention
 from raft.host.host import CompactionConfig
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import last_backup_time, last_point_time
-from shardkv.backup import cluster as backup_cluster
-from shardkv.backup import holds, service
-from shardkv.backup.completion import serve_completions
-from shardkv.backup.create import BackupFailed
-from shardkv.backup.history import catalog, follower, series_writer
-from shardkv.backup.history.segments import RangeDelete
+from shardkv.cluster.backup import cluster as backup_cluster
+from shardkv.cluster.backup import holds, service
+from shardkv.cluster.backup.completion import serve_completions
+from shardkv.cluster.backup.create import BackupFailed
+from shardkv.cluster.backup.history import catalog, follower, series_writer
+from shardkv.cluster.backup.history.segments import RangeDelete
+from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.protocol import admin
 from shardkv.protocol.backup import (
     HOLD,
@@ -44,7 +45,6 @@ from shardkv.protocol.backup import (
     ReadLog,
     RetainLogs,
 )
-from shardkv.recovery.recover_group import RecoveryProcedure
 from tests.support.backup_runs import Scene, quiet_cluster, turmoil
 from tests.support.following import History
 from tests.support.one_node import in_virtual_time

@@ -21,17 +21,17 @@ from shardctrler.commands import ForgetNode
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.node_states import NodeState, is_migrated, states_in
 from shardctrler.types import CONTROLLER
-from shardkv.admin import configuration
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.cordons import NodeCordoned, states_after_cordon, states_after_uncordon
-from shardkv.admin.drain import Drain
-from shardkv.admin.operator import ChangeAborted, MembersRefused, Operator, UnknownNode
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange, next_step
+from shardkv.cluster.admin import configuration
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.cordons import NodeCordoned, states_after_cordon, states_after_uncordon
+from shardkv.cluster.admin.drain import Drain
+from shardkv.cluster.admin.operator import ChangeAborted, MembersRefused, Operator, UnknownNode
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange, next_step
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.healer import Healer
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import ShardKVError, Unfinished
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.healer import Healer
 from shardkv.node import admin_service
 from shardkv.protocol.admin import CREATE_GROUP, CreateGroup, encode
 from simulator.cluster import SimCluster

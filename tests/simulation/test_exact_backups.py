@@ -13,12 +13,13 @@ from raft.host.background import cancel_and_wait
 from raft.host.rsm import encode_entry
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.backup import holds
-from shardkv.backup.cluster import TryAgain
-from shardkv.backup.create import BackupFailed
-from shardkv.backup.points import PointMaker, WritesContinued
-from shardkv.backup.settling import InconsistentShard, find_holders
-from shardkv.backup.staggered import pin_staggered
+from shardkv.cluster.backup import holds
+from shardkv.cluster.backup.cluster import TryAgain
+from shardkv.cluster.backup.create import BackupFailed
+from shardkv.cluster.backup.points import PointMaker, WritesContinued
+from shardkv.cluster.backup.settling import InconsistentShard, find_holders
+from shardkv.cluster.backup.staggered import pin_staggered
+from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import KIB
 from shardkv.protocol.backup import (
     HOLD,
@@ -32,7 +33,6 @@ from shardkv.protocol.backup import (
 )
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
-from shardkv.statemachine.phases import Phase
 from shardkv.types import Put
 from tests.support.backup_runs import Scene, quiet_cluster, turmoil
 from tests.support.memory_backups import MemorySink, check_point, instant_of

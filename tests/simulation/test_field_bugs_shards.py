@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-import shardkv.statemachine.transitions
+import shardkv.group.statemachine.transitions
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import SimulationError, run
 from raft.host.host import CompactionConfig
@@ -22,10 +22,10 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
+from shardkv.group.statemachine.change_log import ChangeLog
+from shardkv.group.statemachine.rows import decode_row
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.change_log import ChangeLog
-from shardkv.statemachine.rows import decode_row
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import ABSENT, Answer, Row
 from simulator.cluster import SimCluster
 from simulator.observer import Observer
@@ -250,7 +250,7 @@ def reads_before_the_install(patch: pytest.MonkeyPatch) -> None:
 
 def a_generation_is_used_twice(patch: pytest.MonkeyPatch) -> None:
     """Reuse a generation, so that leftover data reappears when the shard returns (H03)."""
-    patch.setattr(shardkv.statemachine.transitions, "Generation", lambda index: 1)
+    patch.setattr(shardkv.group.statemachine.transitions, "Generation", lambda index: 1)
 
 
 @dataclass(frozen=True)

@@ -14,19 +14,19 @@ from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NodeAddresses
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.configuration import join_initial_groups
-from shardkv.admin.operator import Operator
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.configuration import join_initial_groups
+from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import NotOneShard, Unavailable
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.group.server.cluster_level import raise_cluster_level
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import pack
 from shardkv.routing import SlotRouting
-from shardkv.server.cluster_level import raise_cluster_level
 from shardkv.transactions import Add
 from shardkv.types import KEEP, Put
 from simulator.cluster import SimCluster

@@ -9,8 +9,8 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.healing import shard_samples
-from shardkv.server.shard_sizes import ShardSizes
+from shardkv.cluster.healing import shard_samples
+from shardkv.group.server.shard_sizes import ShardSizes
 from simulator.cluster import SimCluster
 from tests.support.growing_cluster import (
     FIRST,

@@ -12,11 +12,11 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from shardctrler.replication_factor import ReplicationFactors
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.health import DETECTION_SECONDS, RECOVERY_SECONDS, Kind, diagnose
 from shardkv.diagnosis.health_checks import observe, wait_until_healthy
 from shardkv.diagnosis.survey import survey
 from shardkv.errors import Unfinished
-from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.monitoring import PROBE, PROGRESS
 from shardkv.protocol.placement import CHECK_PEERS, PING
 from simulator.cluster import SimCluster

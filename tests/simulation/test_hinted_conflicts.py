@@ -1,16 +1,16 @@
-"""Tests for each case of what a hinted write may supersede (`shardkv/hinted_handoff/writes.py`)."""
+"""Tests for each case of what a hinted write may supersede (`hinted_handoff/writes.py`)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
 
-import shardkv.hinted_handoff.queue
+import shardkv.node.hinted_handoff.queue
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import merge_seen
 from shardkv.errors import OutcomeUnknown
-from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
@@ -110,7 +110,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.keeper.write(OLD, b"opens a session", 5)
-        monkeypatch.setattr(shardkv.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
+        monkeypatch.setattr(shardkv.node.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
         sides.cluster.network.retransmits = True
         await sides.partition(0)
 

@@ -6,7 +6,7 @@ import pytest
 
 from raft.host.host import CompactionConfig
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.hinted_handoff.queue import HintedWriteQueue
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
 from shardkv.protocol.hinted_handoff import HintedStatus

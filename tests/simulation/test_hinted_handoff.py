@@ -8,12 +8,12 @@ import asyncio
 
 import pytest
 
-import shardkv.hinted_handoff.queue
-import shardkv.hinted_handoff.view
+import shardkv.node.hinted_handoff.queue
+import shardkv.node.hinted_handoff.view
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.client.siblings import SIBLINGS_MAX, SiblingsChanged, merge_seen, read_siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
-from shardkv.hinted_handoff.rows import decode_hints
+from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
 from shardkv.routing import slot_of
 from simulator.node import HINTS as KEPT_DISK
@@ -175,7 +175,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
 def test_hinted_write_does_not_replace_value_it_could_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shardkv.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr(shardkv.node.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
 
     async def body(sides: Sides) -> None:
         await sides.partition(6)
@@ -251,7 +251,7 @@ def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
 
 
 def test_full_hint_queue_rejects_new_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
+    monkeypatch.setattr(shardkv.node.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
 
     async def body(sides: Sides) -> None:
         await sides.partition()

@@ -15,7 +15,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
-from shardkv.hinted_handoff import view
+from shardkv.node.hinted_handoff import view
 from shardkv.protocol.hinted_handoff import HintedStatus
 from simulator.cluster import SimCluster
 

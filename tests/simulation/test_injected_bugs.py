@@ -16,11 +16,11 @@ from raft.host.sender import FrameSender
 from raft.types import GroupId
 from shardctrler import machine
 from shardkv.client.clerk import Clerk
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.idempotency import IdempotencyTable
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.server.config_feed import ConfigFeed
-from shardkv.statemachine import execution
-from shardkv.statemachine.idempotency import IdempotencyTable
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Append, Code, Put, Version
 from simulator import weaker_reads
 from simulator.cluster import SimCluster

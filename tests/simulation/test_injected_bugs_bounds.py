@@ -20,15 +20,15 @@ from raft.host.host import CompactionConfig, Host
 from raft.host.snapshot_stream import SnapshotChunk, SnapshotReceiver
 from raft.types import GroupId, Index, ReplicaId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.transfer_source import TransferSource
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.rows import ShardRecord
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command, Mutation
 from shardkv.protocol.kv import Frame, Reply
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import TransferSource
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.rows import ShardRecord
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Code
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken, Observer

@@ -12,9 +12,9 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.consistency import reading
 from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.group.server import invalid_operations
 from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NO_MARK
-from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.redis_cluster import Error, World, run_with_gateways

@@ -16,13 +16,13 @@ from shardkv.errors import (
     Unavailable,
     VersionMismatch,
 )
+from shardkv.group.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
+from shardkv.group.statemachine import two_phase_commit
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.transaction_codec import LARGE_FORMAT
-from shardkv.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
-from shardkv.statemachine import two_phase_commit
-from shardkv.statemachine.shard import HeldShard
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster

@@ -10,9 +10,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.errors import LockTimeout
+from shardkv.group.server import locks
+from shardkv.group.server.group import GroupServer
 from shardkv.protocol.locks import QueueRequest, QueueStatus
-from shardkv.server import locks
-from shardkv.server.group import GroupServer
 from shardkv.transactions import TxnResult
 from shardkv.types import Version
 from simulator.lock_runs import play

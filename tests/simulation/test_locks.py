@@ -11,9 +11,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import RENEWALS, HeldLock
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.locks import QueueService, locks_held
 from shardkv.protocol.locks import LockInfo, QueueStatus
-from shardkv.server.group import GroupServer
-from shardkv.server.locks import QueueService, locks_held
 from shardkv.transactions import Version
 from simulator.cluster import SimCluster
 from tests.support.seeds import some

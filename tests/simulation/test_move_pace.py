@@ -16,8 +16,8 @@ from shardkv.cli.status import StatusView
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.diagnosis.health_checks import observe
 from shardkv.diagnosis.survey import survey
+from shardkv.group.migration.progress import RATE_SECONDS, STALL_SECONDS
 from shardkv.limits import MOVE_BUDGET_PERCENT
-from shardkv.migration.progress import RATE_SECONDS, STALL_SECONDS
 from shardkv.protocol.monitoring import SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
 from tests.support.paced_moves import (
     NEW,
@@ -40,7 +40,7 @@ VALUE = bytes(20_000)
 @pytest.fixture(autouse=True)
 def expensive_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     byte_seconds = MOVE_BUDGET_PERCENT / 100 / BUSY_BYTES_PER_SECOND
-    monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", byte_seconds)
+    monkeypatch.setattr("shardkv.group.server.move_budget.BYTE_SECONDS", byte_seconds)
 
 
 class Operator:

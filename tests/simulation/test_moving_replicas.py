@@ -17,11 +17,11 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.operator import MembersRefused
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange
+from shardkv.cluster.admin.operator import MembersRefused
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.errors import ShardKVError
-from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import CHANGE_MEMBERS, ChangeMembers, encode
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind

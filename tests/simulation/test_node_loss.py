@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 

@@ -18,8 +18,8 @@ from raft.host.rsm import ReplicatedStateMachine
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import ShardSessions
 from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.group.server.group import GroupServer
 from shardkv.protocol.kv import KV
-from shardkv.server.group import GroupServer
 from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.knobs import Knobs

@@ -14,12 +14,12 @@ from raft.host.host import BUSY_GARBAGE_ROWS, GARBAGE_ROWS_MAX, CompactionConfig
 from raft.host.replica import Replica
 from raft.types import GroupId, NodeId, ReplicaId
 from shardctrler.types import ShardId
+from shardkv.group.migration.reserve import FREE_BYTES_MIN
+from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
+from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import MIB, MOVE_BUDGET_PERCENT
-from shardkv.migration.reserve import FREE_BYTES_MIN
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
-from shardkv.server.move_budget import PAUSE_SECONDS_MAX
-from shardkv.statemachine.phases import Phase
 from tests.support.paced_moves import (
     FOUR,
     NEW,
@@ -46,8 +46,10 @@ CHUNK_BYTES = 4_000
 
 @pytest.fixture(autouse=True)
 def expensive_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / BUSY_BYTES_PER_SECOND)
-    monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", CHUNK_BYTES)
+    monkeypatch.setattr(
+        "shardkv.group.server.move_budget.BYTE_SECONDS", SHARE / BUSY_BYTES_PER_SECOND
+    )
+    monkeypatch.setattr("shardkv.group.migration.driver.CHUNK_BYTES_MAX", CHUNK_BYTES)
 
 
 # Shard migrations
@@ -110,7 +112,7 @@ def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
 
 def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node is a source and a destination at once, and has a single pull to give away."""
-    monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
+    monkeypatch.setattr("shardkv.group.server.transfer_throttle.COPIES_MAX", 1)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OLD, OLD], nshards=6, keys=10)
@@ -130,7 +132,7 @@ def test_a_dead_source_holds_up_no_other_group(
     monkeypatch: pytest.MonkeyPatch, alive: GroupId
 ) -> None:
     """Groups 3 and 4 are led by the same node, and the pulls of one of them time out."""
-    monkeypatch.setattr("shardkv.server.transfer_throttle.COPIES_MAX", 1)
+    monkeypatch.setattr("shardkv.group.server.transfer_throttle.COPIES_MAX", 1)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5, controller=NEW)
@@ -152,7 +154,7 @@ def test_a_dead_source_holds_up_no_other_group(
 @pytest.mark.release
 def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each chunk of rows is followed by the longest possible pause."""
-    monkeypatch.setattr("shardkv.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
+    monkeypatch.setattr("shardkv.group.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OLD], nshards=4, keys=5)
@@ -197,9 +199,9 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
 @pytest.mark.smoke
 def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the paced rate, the writes would overflow the change log during every scan."""
-    monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 80)
-    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 80)
-    monkeypatch.setattr("shardkv.server.transfer_source.PACED_CHANGES_MAX", 10)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHANGE_ROWS_MAX", 80)
+    monkeypatch.setattr("shardkv.group.server.transfer_source.CHANGE_ROWS_MAX", 80)
+    monkeypatch.setattr("shardkv.group.server.transfer_source.PACED_CHANGES_MAX", 10)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OLD], keys=150)
@@ -327,7 +329,7 @@ def test_a_group_stops_pulling_while_any_member_is_low_on_space(
     monkeypatch: pytest.MonkeyPatch, full: list[str], stage: str
 ) -> None:
     """The source serves the shard meanwhile, and the transfer continues when space returns."""
-    monkeypatch.setattr("shardkv.server.transfer_source.FREEZE_BYTES", 2 * len(VALUE))
+    monkeypatch.setattr("shardkv.group.server.transfer_source.FREEZE_BYTES", 2 * len(VALUE))
 
     async def scenario(world: World) -> None:
         await world.start([OLD, NEW], keys=60)

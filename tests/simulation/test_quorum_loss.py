@@ -17,14 +17,14 @@ from labrpc.transport import Address
 from raft.ports import Reader
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.recovery.abandon_group import AbandonProcedure
+from shardkv.cluster.recovery.lost_shards import ShardOutcomes
+from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.errors import Unavailable
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.migration import abandoned, driver
+from shardkv.group.migration import abandoned, driver
+from shardkv.group.statemachine.shard import HeldShard
 from shardkv.protocol.commands import AbandonTransfer
-from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.lost_shards import ShardOutcomes
-from shardkv.recovery.recover_group import RecoveryProcedure
-from shardkv.statemachine.shard import HeldShard
 from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.observer import NAMED_PROBES, InvariantBroken

@@ -13,10 +13,10 @@ from shardctrler.types import ShardId
 from shardkv.client import listing
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.group.server import ranges, read_service
+from shardkv.group.server.group import GroupServer
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
-from shardkv.server import ranges, read_service
-from shardkv.server.group import GroupServer
 from tests.support.seeds import some
 from tests.support.weaker_reads import World, run_scenario
 

@@ -13,8 +13,8 @@ from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.migration_events import STALLED_SECONDS
-from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
 from tests.support.events import Recorders
 from tests.support.healing_cluster import all_known, controller, until, voters

@@ -6,7 +6,7 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
-from shardkv.recovery.survivors import Survivors
+from shardkv.cluster.recovery.survivors import Survivors
 from tests.support.recovery_cluster import G1, G2, World, disable_raft_invariants, run_scenario
 
 __all__ = ["disable_raft_invariants"]  # Recovery loses committed entries, which they forbid.

@@ -7,7 +7,7 @@ import pytest
 from raft.types import GroupId
 from shardctrler.recovery_marker import VERSIONS_SKIPPED
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
-from shardkv.recovery.recover_group import RecoveryRefused
+from shardkv.cluster.recovery.recover_group import RecoveryRefused
 from tests.support.recovery_cluster import G1, G2, World, run_scenario
 
 

@@ -11,9 +11,9 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes
-from shardkv.recovery.survivors import Survivors
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.recovery.lost_shards import ForgottenShard, ShardOutcomes
+from shardkv.cluster.recovery.survivors import Survivors
 from simulator.cluster import SimCluster
 
 LOST, B, C = GroupId(1), GroupId(2), GroupId(3)

@@ -9,8 +9,8 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.admin.relocation import Relocation
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
 from tests.support.growing_cluster import FIRST, OLD, POLICY, SECOND
 from tests.support.healing_cluster import all_known, until, voters

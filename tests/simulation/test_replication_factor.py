@@ -7,8 +7,8 @@ import pytest
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
-from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.admin.replica_moves import MemberChange
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
     Clients,

@@ -14,10 +14,10 @@ from raft.host.host import CompactionConfig
 from raft.ports import Rows
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.backup.restore import rewrite_group
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
-from shardkv.statemachine.rows import VERSIONS, copy_prefix
+from shardkv.cluster.backup.restore import rewrite_group
+from shardkv.group.statemachine.rows import VERSIONS, copy_prefix
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.support import simulated_restore

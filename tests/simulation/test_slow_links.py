@@ -12,9 +12,9 @@ from shardctrler.types import ShardId
 from shardkv import Put
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.keepalive import keepalive_part
+from shardkv.group.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from shardkv.protocol.commands import BatchWrite, Op, Participant
 from shardkv.routing import SlotRouting
-from shardkv.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from simulator.cluster import SimCluster
 from tests.support.simulated_transactions import unlocked
 

@@ -13,12 +13,12 @@ from raft.host import catch_up_guard
 from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv.admin.operator import ChangeAborted
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.admin.operator import ChangeAborted
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.healing.cluster_view import HealPolicy
 from shardkv.limits import MIB
 from simulator.cluster import SimCluster
 from simulator.node import SimNode

@@ -10,10 +10,10 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.group.migration.reserve import FREE_BYTES_MIN
+from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import RESTARTS_MAX
-from shardkv.migration.reserve import FREE_BYTES_MIN
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from tests.support.paced_moves import report_free_bytes
@@ -34,8 +34,8 @@ def test_source_serves_shard_while_target_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Regardless of the write volume, the transfer restarts and the shard is never frozen."""
-    monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
@@ -75,10 +75,10 @@ def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This holds even if the transfer has used all its restarts and is partly complete."""
-    monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
-    monkeypatch.setattr("shardkv.server.transfer_throttle.IDLE_BATCH_CHUNKS", 1)
+    monkeypatch.setattr("shardkv.group.server.transfer_throttle.IDLE_BATCH_CHUNKS", 1)
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
 
     async def main() -> None:
@@ -191,8 +191,8 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("slow_copies")
 def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds under any write volume, while the target is up but busy with other shards."""
-    monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.group.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
     async def main() -> None:
         cluster = SimCluster(RngStreams("queue"), nodes=3, groups=2, nshards=16)

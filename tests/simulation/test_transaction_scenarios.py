@@ -22,10 +22,10 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.cluster_view import ClusterView
 from shardkv.client.txn.transaction_runner import TransactionRunner
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import transaction_table
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import SessionId
 from simulator import transaction_map

@@ -13,10 +13,10 @@ from raft.ports import Rows
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotOneShard, Unavailable
+from shardkv.group.statemachine import transactions, two_phase_commit
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Commit, Participant
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import transactions, two_phase_commit
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import Answer, Code, Put
 from simulator.cluster import SimCluster

@@ -16,12 +16,12 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.migration.driver import MigrationDriver
+from shardkv.group.migration.driver import MigrationDriver
+from shardkv.group.server.transfer_throttle import IDLE_BATCH_CHUNKS
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import command_codec, migration
 from shardkv.routing import SlotRouting
-from shardkv.server.transfer_throttle import IDLE_BATCH_CHUNKS
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.store_invariants import WatchedMachine
 from tests.support.calls import Calls
@@ -92,8 +92,8 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         lengths.append(len(batch))
         return await stage(driver, pull, batch)
 
-    monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", SMALL_CHUNK_BYTES)
-    monkeypatch.setattr("shardkv.server.move_budget.SAMPLE_SECONDS", 0.02)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHUNK_BYTES_MAX", SMALL_CHUNK_BYTES)
+    monkeypatch.setattr("shardkv.group.server.move_budget.SAMPLE_SECONDS", 0.02)
     monkeypatch.setattr(MigrationDriver, "_stage", recorded)
     return lengths
 
@@ -177,7 +177,7 @@ def test_a_malformed_chunk_reaches_no_replica(
 def test_an_idle_node_puts_several_chunks_into_one_entry(
     batches: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", ENTRY_BYTES_MAX)
+    monkeypatch.setattr("shardkv.group.migration.driver.CHUNK_BYTES_MAX", ENTRY_BYTES_MAX)
 
     async def main() -> None:
         transfer = await Transfer.prepare("idle", keys=800, value_bytes=4096)
@@ -203,7 +203,7 @@ def test_large_values_keep_a_log_entry_each(batches: list[int]) -> None:
 
 @pytest.mark.slow
 def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.migration.driver.BATCH_ROWS", 20)  # a chunk has 14 rows
+    monkeypatch.setattr("shardkv.group.migration.driver.BATCH_ROWS", 20)  # a chunk has 14 rows
 
     async def main() -> None:
         transfer = await Transfer.prepare("rows", keys=1_000)

@@ -14,11 +14,11 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.leases import Lease
+from shardkv.group.server import key_expiry
+from shardkv.group.server.key_expiry import KeyExpirer, ShardClocks
+from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import RenewTtls, WithShardTimes
 from shardkv.protocol.kv import Proposal
-from shardkv.server import key_expiry
-from shardkv.server.key_expiry import KeyExpirer, ShardClocks
-from shardkv.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.types import Put
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode

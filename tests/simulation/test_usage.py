@@ -14,10 +14,10 @@ from shardctrler.types import ShardId
 from shardkv import InvalidArgument, PermissionDenied, Put, Unavailable
 from shardkv.cli.usage import hot_text, usage_text
 from shardkv.client import usage
+from shardkv.group.server import shard_sizes, size_scan
 from shardkv.protocol import admin
 from shardkv.protocol.files import HEAD, Head
 from shardkv.protocol.usage import HOT, SCAN, ScanOptions, ScanReply, ScanRequest
-from shardkv.server import shard_sizes, size_scan
 from simulator.node import SimNode
 from tests.support.http import World, series, with_world
 from tests.support.limited_users import SHARDS, AuthorizedCluster, shard_of, with_users

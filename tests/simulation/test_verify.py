@@ -14,14 +14,14 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.verify.comparison import UNSUPPORTED, DivergentReplica
+from shardkv.cluster.verify.scrubber import RECHECK_SECONDS, Scrubber
+from shardkv.cluster.verify.service import DIVERGED_REASON, DROP_SECONDS
 from shardkv.errors import Unavailable
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.group.statemachine.rows import DATA, copy_prefix, encode_row
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
-from shardkv.statemachine.rows import DATA, copy_prefix, encode_row
-from shardkv.verify.comparison import UNSUPPORTED, DivergentReplica
-from shardkv.verify.scrubber import RECHECK_SECONDS, Scrubber
-from shardkv.verify.service import DIVERGED_REASON, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.replica_comparison import compare_replicas, run_verifier

@@ -15,7 +15,7 @@ from labrpc.sim.loop import run
 from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
 from shardkv.client.clerk import Clerk
-from shardkv.server import change_feed
+from shardkv.group.server import change_feed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
 from simulator.watch_runs import Watcher

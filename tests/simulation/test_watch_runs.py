@@ -7,9 +7,9 @@ import pytest
 from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import WatchState
+from shardkv.group.server.change_feed import ChangedKey, ChangeFeed, RecentChanges
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, WatchPosition
-from shardkv.server.change_feed import ChangedKey, ChangeFeed, RecentChanges
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
 from simulator.scenario import ScenarioConfig, draw_faults

@@ -19,6 +19,7 @@ from shardkv.client.engine.leaders import Leaders
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
+from shardkv.group.server import change_feed
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     ChangeFeedReply,
@@ -27,7 +28,6 @@ from shardkv.protocol.change_feed import (
     encode_feed_reply,
 )
 from shardkv.protocol.kv import Status
-from shardkv.server import change_feed
 from shardkv.types import Row
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some

@@ -537,7 +537,7 @@ def test_session_listing_works_during_and_after_shard_move(
             seen = clerk.session(str(session))
             return [row.key async for row in clerk.list(KEY, session=seen, timeout=2.0)]
 
-        monkeypatch.setattr("shardkv.server.group.GroupServer.should_pull_shards", False)
+        monkeypatch.setattr("shardkv.group.server.group.GroupServer.should_pull_shards", False)
         await world.admin.move(shard, TWO if config.shards[shard] == ONE else ONE)
         await asyncio.sleep(2.0)
         await world.clerk.get(b"another key")

@@ -18,9 +18,9 @@ from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
 from shardkv import Add, NotEnoughReplicas, OutcomeUnknown, Put, Unavailable, VersionMismatch
 from shardkv.client.replica_waits import CALLS_MAX
+from shardkv.group.server.replica_waits import LAG_SECONDS_MAX
 from shardkv.protocol.kv import Status
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS, ReplicaReport, Voter
-from shardkv.server.replica_waits import LAG_SECONDS_MAX
 from shardkv.settings.table import TABLE
 from simulator.cluster import SimCluster
 from tests.support.seeds import some

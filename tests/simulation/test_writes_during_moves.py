@@ -2,7 +2,7 @@
 
 Random runs seldom write during a move, because a simulated shard is copied within milliseconds.
 Here the source delays each of its replies until a client has made every kind of write.
-`tests/shardkv/migration/test_commands_during_move.py` covers the variants of each command.
+`tests/shardkv/group/migration/test_commands_during_move.py` covers the variants of each command.
 """
 
 import asyncio
@@ -13,14 +13,14 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
+from shardkv.group.server.key_expiry import GRACE_SECONDS
+from shardkv.group.server.transfer_source import TransferSource
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import CHUNK_BYTES_MAX, FREEZE_BYTES
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.routing import SlotRouting
-from shardkv.server.key_expiry import GRACE_SECONDS
-from shardkv.server.transfer_source import TransferSource
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add
 from shardkv.types import Append, Delete, Put
 from simulator.cluster import SimCluster

@@ -11,10 +11,10 @@ from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backup.cluster import ClusterAccess
-from shardkv.backup.create import BackupCreator
 from shardkv.client.clerk import Clerk
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.cluster.backup.cluster import ClusterAccess
+from shardkv.cluster.backup.create import BackupCreator
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.backup import HOLD, OPEN, RELEASE
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster

@@ -15,10 +15,10 @@ from typing import Any
 
 from raft.types import Index
 from shardkv.cli import main
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command
-from shardkv.server.group_machine import GroupStateMachine
-from shardkv.statemachine.store_machine import StoreMachine
 from tests.support.processes import ROOT, Cluster, environment
 
 VARIABLE = "TEST_DOOM"

@@ -25,6 +25,8 @@ from shardkv.client.txn.coordinator import (
 )
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.group.statemachine.phases import SERVING_PHASES
+from shardkv.group.statemachine.rows import DATA, copy_prefix, decode_row
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -45,8 +47,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.statemachine.phases import SERVING_PHASES
-from shardkv.statemachine.rows import DATA, copy_prefix, decode_row
 from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write

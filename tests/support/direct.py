@@ -4,8 +4,8 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from labrpc.grpc.direct import DirectConnection, connect
-from labrpc.grpc.direct_port import DirectOffer, DirectPort
+from labrpc.grpc.direct.direct import DirectConnection, connect
+from labrpc.grpc.direct.direct_port import DirectOffer, DirectPort
 from tests.support.wire import SOON
 
 HOST = "127.0.0.1"

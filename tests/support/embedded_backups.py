@@ -10,9 +10,9 @@ import pytest
 from raft.host.host import Host
 from raft.types import EntryId
 from shardkv import aio
-from shardkv.backup.create import ConsistentCut, GroupCut
-from shardkv.backup.files import BackupWriter
-from shardkv.backup.rows import Contents, RowReader
+from shardkv.cluster.backup.create import ConsistentCut, GroupCut
+from shardkv.cluster.backup.files import BackupWriter
+from shardkv.cluster.backup.rows import Contents, RowReader
 from shardkv.node import embedded
 
 EMPTY_CUT = ConsistentCut(

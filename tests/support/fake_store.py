@@ -26,6 +26,8 @@ from shardctrler.types import (
     View,
     next_config,
 )
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import SHARDS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Configure, Drop, Freeze, Install, OpenSession
@@ -45,8 +47,6 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.migration import PullRequest
 from shardkv.routing import SlotRouting
-from shardkv.statemachine.phases import Phase
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer
 
 HOP_SECONDS = 0.001

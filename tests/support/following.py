@@ -7,11 +7,11 @@ from pathlib import Path
 
 from raft.disk.memory import MemoryDisk
 from raft.host.background import cancel_and_wait
-from shardkv.backup.cluster import ClusterAccess
-from shardkv.backup.history import catalog, replay
-from shardkv.backup.history.follower import Follower
-from shardkv.backup.history.series_writer import Environment
-from shardkv.backup.history.targets import LocalTarget
+from shardkv.cluster.backup.cluster import ClusterAccess
+from shardkv.cluster.backup.history import catalog, replay
+from shardkv.cluster.backup.history.follower import Follower
+from shardkv.cluster.backup.history.series_writer import Environment
+from shardkv.cluster.backup.history.targets import LocalTarget
 from simulator.cluster import SimCluster
 from simulator.node import CLUSTER
 from tests.support.memory_backups import MemorySink, check_point, keys_of

@@ -11,8 +11,8 @@ from labrpc.sim.chance import RngStreams
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.errors import ShardKVError
-from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
     all_known,

@@ -7,9 +7,9 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 
 from labrpc.errors import Refused
-from labrpc.grpc import kv as typed
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import KvHandler
+from labrpc.grpc.server import kv as typed
+from labrpc.grpc.server.kv import KvHandler
 from tests.support.wire import CLUSTER, SOON
 
 Row = tuple[bytes, int]

@@ -11,8 +11,8 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.healing.healer import Healer
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.healer import Healer
 from simulator.cluster import SimCluster, SimNode
 from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register

@@ -9,7 +9,7 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import read_siblings
-from shardkv.hinted_handoff.queue import HintedWriteQueue
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Version
 from simulator.cluster import SimCluster

@@ -15,6 +15,7 @@ from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
 from shardkv.diagnosis.events import EventLog
+from shardkv.group.server.request_metrics import node_load
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.login import UiSessions
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
@@ -28,7 +29,6 @@ from shardkv.node.event_log import EventRecorder
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
-from shardkv.server.request_metrics import node_load
 from simulator.cluster import CLUSTER, SimCluster, SimNode
 from tests.support.events import start_recorder
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 from shardctrler.node_states import NodeState
 from shardctrler.rebalance import balance
-from shardkv.admin.replica_placement import Place
-from shardkv.healing.cluster_view import ClusterView, GrowthView, HealPolicy, NodeView
-from shardkv.healing.planner import plan
-from shardkv.healing.shard_placement import NO_MEASUREMENTS
-from shardkv.healing.step_types import (
+from shardkv.cluster.admin.replica_placement import Place
+from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy, NodeView
+from shardkv.cluster.healing.planner import plan
+from shardkv.cluster.healing.shard_placement import NO_MEASUREMENTS
+from shardkv.cluster.healing.step_types import (
     AddVoters,
     CreateGroups,
     HealingStep,

@@ -1,8 +1,8 @@
 """Adds users to the native protocol in a simulated cluster, whose network has no authentication.
 
-Each call passes through a real node's authorizer, as in `labrpc/grpc/server_stream.py`: once before
-it is handled, and again if the users have changed in the meantime. If a node serves `stands for
-METHOD`, that handler replaces the method's own.
+Each call passes through a real node's authorizer, as in `labrpc/grpc/server/server_stream.py`: once
+before it is handled, and again if the users have changed in the meantime. If a node serves `stands
+for METHOD`, that handler replaces the method's own.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, TypeVar, cast
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport

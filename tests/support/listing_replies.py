@@ -4,9 +4,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from labrpc.sim.loop import run
+from shardkv.group.server.reads import serve_list
 from shardkv.protocol.causal_tokens import NO_MARK
 from shardkv.protocol.lists import ListFrame, ListReply, ShardCursor
-from shardkv.server.reads import serve_list
 from tests.support.stores import S0, Group
 
 

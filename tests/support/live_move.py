@@ -8,8 +8,10 @@ Every client command is also applied to a reference group, whose shards never mo
 from collections.abc import Iterator
 
 from shardctrler.types import ConfigNumber
+from shardkv.group.migration.plan import due_install, due_steps, matches_pull
+from shardkv.group.statemachine.chunks import PullResult
+from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import CHUNK_BYTES_MAX
-from shardkv.migration.plan import due_install, due_steps, matches_pull
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
@@ -19,8 +21,6 @@ from shardkv.protocol.commands import (
     WithShardTimes,
     cursor_counter,
 )
-from shardkv.statemachine.chunks import PullResult
-from shardkv.statemachine.phases import Phase
 from shardkv.types import DONE, Code
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import A, B, Group, configures

@@ -3,8 +3,8 @@
 import tarfile
 from pathlib import Path
 
-from shardkv.backup.history import catalog, segments
-from shardkv.backup.history.targets import Target, put
+from shardkv.cluster.backup.history import catalog, segments
+from shardkv.cluster.backup.history.targets import Target, put
 
 RECORDED = Path(__file__).parents[1] / "formats" / "history-0.6.0.tar.gz"
 

@@ -7,9 +7,9 @@ from raft.disk.memory import MemoryDisk
 from raft.disk.state_snapshots import chunk_fields
 from raft.ports import Reader
 from raft.types import GroupId
-from shardkv.backup.create import ConsistentCut, settle_cut
-from shardkv.backup.rows import check_cut
-from shardkv.statemachine.rows import (
+from shardkv.cluster.backup.create import ConsistentCut, settle_cut
+from shardkv.cluster.backup.rows import check_cut
+from shardkv.group.statemachine.rows import (
     DATA,
     DATA_KEY_BYTES,
     RECORDS,

@@ -10,8 +10,7 @@ from raft.disk.overlay import Overlay
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.limits import SESSION_WINDOW
-from shardkv.migration.plan import (
+from shardkv.group.migration.plan import (
     AdvanceConfig,
     ConfirmTakeover,
     MigrationStep,
@@ -21,6 +20,11 @@ from shardkv.migration.plan import (
     matches_pull,
     owners_since,
 )
+from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
+from shardkv.group.statemachine.rows import CHANGES, ShardRecord, copy_prefix
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Batch,
@@ -39,10 +43,6 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.statemachine import execution
-from shardkv.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
-from shardkv.statemachine.rows import CHANGES, ShardRecord, copy_prefix
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import ABSENT, DONE, Answer, Code, Row, SessionId, Version
 from tests.support.stores import A, B, C, Group, History, configure
 

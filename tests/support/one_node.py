@@ -16,8 +16,8 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.group.server.group import GroupServer
 from shardkv.routing import SlotRouting
-from shardkv.server.group import GroupServer
 from simulator.cluster import SimCluster
 
 P = ParamSpec("P")

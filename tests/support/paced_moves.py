@@ -15,13 +15,13 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
+from shardkv.group.server.service import StoreService
+from shardkv.group.server.transfer_throttle import TransferThrottle
+from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.admin import Empty, FullHeartbeat, NodeHeartbeat, Utilization, rpc_handler
 from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
 from shardkv.routing import SlotRouting
-from shardkv.server.move_budget import PAUSE_SECONDS_MAX
-from shardkv.server.service import StoreService
-from shardkv.server.transfer_throttle import TransferThrottle
-from shardkv.statemachine.phases import Phase
 from simulator.cluster import SimCluster
 
 CONTROLLER, ONE, TWO, THREE, FOUR = (GroupId(gid) for gid in range(5))

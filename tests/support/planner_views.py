@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from shardkv.healing.cluster_view import ClusterView, GroupView, HealPolicy, NodeView
+from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, HealPolicy, NodeView
 from shardkv.protocol.admin import MemberStatus
 
 POLICY = HealPolicy(grace_seconds=60.0)

@@ -23,8 +23,8 @@ from typing import Any, TypeVar
 from ruamel.yaml import YAML
 
 from labrpc.grpc.transport import GrpcTransport
-from shardkv.admin.operator import Operator
 from shardkv.client.credentials import read_token_file
+from shardkv.cluster.admin.operator import Operator
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 from tests.support.ports import free_base_port
 from tests.support.timeouts import PollingTimeout, Stopwatch, WaitTimeout
@@ -143,7 +143,7 @@ def run_program(
 _WARM = """
 import gc, json, os, sys
 from shardkv.cli.main import COMMANDS, run
-import shardkv.aio, shardkv.process.node, shardkv.process.up, shardkv.admin.configuration
+import shardkv.aio, shardkv.process.node, shardkv.process.up, shardkv.cluster.admin.configuration
 from shardkv.cli import import_command, keys, nodes, status
 gc.collect(); gc.freeze()
 for line in sys.stdin:

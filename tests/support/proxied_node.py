@@ -9,7 +9,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from labrpc.grpc import liveness, transport
+from labrpc.grpc import transport
+from labrpc.grpc.client import liveness
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli import main

@@ -9,12 +9,12 @@ from typing import Any
 from shardkv.client.recipes import files as client
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import CheckFailed, OutcomeUnknown, Unavailable, VersionMismatch
+from shardkv.group.server.key_expiry import TtlElapsed
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, encode_row
 from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.server.key_expiry import TtlElapsed
-from shardkv.statemachine.rows import DATA_KEY_BYTES, encode_row
 from shardkv.transactions import TxnResult
 from shardkv.transactions import Version as Check
 from shardkv.types import ABSENT, Row, Version

@@ -16,13 +16,13 @@ from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.recovery.abandon_group import AbandonProcedure
-from shardkv.recovery.lost_shards import ShardOutcomes
-from shardkv.recovery.recover_group import RecoveryProcedure
-from shardkv.statemachine.epochs import CONFIG_SPAN
-from shardkv.statemachine.phases import SETTLED_PHASES, Phase
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.cluster.recovery.abandon_group import AbandonProcedure
+from shardkv.cluster.recovery.lost_shards import ShardOutcomes
+from shardkv.cluster.recovery.recover_group import RecoveryProcedure
+from shardkv.group.statemachine.epochs import CONFIG_SPAN
+from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind, Operation
 from simulator.linearizability import check_list, check_register

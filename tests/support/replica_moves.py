@@ -7,8 +7,8 @@ from typing import Any
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import MemberChange
+from shardkv.cluster.admin.relocation import Relocation
+from shardkv.cluster.admin.replica_moves import MemberChange
 from simulator.cluster import SimCluster
 
 COMMAND_SECONDS = 20.0

@@ -7,9 +7,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
-from shardkv.backup.points import NodeTooOld
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.cluster.backup.create import BackupCreator, BackupFailed, ConsistentCut
+from shardkv.cluster.backup.points import NodeTooOld
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.nemesis import Nemesis

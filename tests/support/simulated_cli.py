@@ -11,9 +11,9 @@ import pytest
 
 from labrpc.sim.loop import VirtualLoop
 from raft.disk.memory import MemoryDisk
-from shardkv.backup.completion import serve_completions
 from shardkv.cli import backup, backup_history, connection, request
 from shardkv.cli.main import run
+from shardkv.cluster.backup.completion import serve_completions
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from simulator.node import CLUSTER

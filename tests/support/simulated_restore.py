@@ -15,8 +15,8 @@ from raft.ports import Rows
 from raft.types import GroupId, GroupUuid, Index, Member, Term
 from shardctrler.machine import rewrite_restored_rows
 from shardctrler.types import CONTROLLER, GroupInfo, GroupMember, NodeAddresses, ShardConfig
-from shardkv.backup.create import BackupCreator, ConsistentCut
-from shardkv.backup.restore import (
+from shardkv.cluster.backup.create import BackupCreator, ConsistentCut
+from shardkv.cluster.backup.restore import (
     BOOTSTRAP_NODE,
     GroupBootstrap,
     create_first_replica,

@@ -19,11 +19,17 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
 LAYERS: Final = (
     ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules
     ("protocol", "settings"),
-    ("access", "diagnosis", "interchange"),
-    ("client", "statemachine"),
-    ("datadir", "server"),
-    ("admin", "migration"),
-    ("backup", "healing", "hinted_handoff", "recovery", "verify"),
+    ("access", "diagnosis", "client/interchange"),
+    ("client", "group/statemachine"),
+    ("datadir", "group/server"),
+    ("cluster/admin", "group/migration"),
+    (
+        "cluster/backup",
+        "cluster/healing",
+        "node/hinted_handoff",
+        "cluster/recovery",
+        "cluster/verify",
+    ),
     ("node",),
     ("http", "redis", "api"),  # "api" is `shardkv`, `shardkv.aio`, `shardkv.sync` and the like
     ("process",),

@@ -13,15 +13,15 @@ from shardctrler.types import (
     first_config,
     next_config,
 )
+from shardkv.group.statemachine.chunks import PullResult
+from shardkv.group.statemachine.ownership import OwnershipStatus
+from shardkv.group.statemachine.phases import SERVING_PHASES
+from shardkv.group.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.group.statemachine.shard import live_prefixes
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Chunk, Command, Configure, Mutation, Op, OpenSession
 from shardkv.protocol.migration import PullRequest
-from shardkv.statemachine.chunks import PullResult
-from shardkv.statemachine.ownership import OwnershipStatus
-from shardkv.statemachine.phases import SERVING_PHASES
-from shardkv.statemachine.rows import CHANGES, COPIES, copy_prefix
-from shardkv.statemachine.shard import live_prefixes
-from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import DONE, Answer, Code, Generation, Row, SessionId, Version
 from tests.support.memory_rows import MemoryRows
 

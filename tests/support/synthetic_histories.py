@@ -9,10 +9,10 @@ import msgpack
 
 from raft.host.rsm import encode_entry
 from raft.types import Entry, EntryKind
-from shardkv.backup import files
-from shardkv.backup.ancestry import Ancestor
-from shardkv.backup.history import segments
-from shardkv.backup.history.segments import (
+from shardkv.cluster.backup import files
+from shardkv.cluster.backup.ancestry import Ancestor
+from shardkv.cluster.backup.history import segments
+from shardkv.cluster.backup.history.segments import (
     Header,
     Member,
     PointInfo,
@@ -22,7 +22,7 @@ from shardkv.backup.history.segments import (
     Snapshot,
     SnapshotStart,
 )
-from shardkv.backup.history.times import format_compact
+from shardkv.cluster.backup.history.times import format_compact
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import DeleteRange
 

@@ -5,6 +5,7 @@ from copy import deepcopy
 from raft.disk.overlay import Overlay
 from raft.types import Index
 from shardctrler.types import ShardId
+from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -18,7 +19,6 @@ from shardkv.protocol.commands import (
     Participant,
     RaiseFeatureLevel,
 )
-from shardkv.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.types import ABSENT, Answer, Code, Row, SessionId, Version
 from tests.support.migration_model import (
     ELSEWHERE,

@@ -9,8 +9,8 @@ from typing import Any
 import grpc.aio
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc import http2_frames as frames
-from labrpc.grpc.blocking import BlockingConnection
+from labrpc.grpc.client.blocking import BlockingConnection
+from labrpc.grpc.http2 import http2_frames as frames
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits

@@ -27,11 +27,11 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import PermissionDenied, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
-from shardkv.admin.auth_setup import NODE_AUTH_REQUIRED
+from shardkv.cluster.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir import access_file, location_check, node_directory
 from shardkv.errors import InvalidArgument
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.node.auth.authenticator import Authenticator, no_clock
-from shardkv.server.config_feed import ConfigFeed
 from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.access")

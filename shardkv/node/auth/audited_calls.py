@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import CallPolicy, ConnectedPeers, PeerInfo
+from labrpc.grpc.server.authorization import CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.transport import CallHandler
 from raft.errors import StopReplica
 from shardctrler import commands
@@ -46,7 +46,7 @@ _RECORD_TEXTS: Final = {
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `authorizer`."""
+    """A `labrpc.grpc.server.authorization.Authorizer` that audits the decisions of `authorizer`."""
 
     def __init__(
         self, authorizer: RpcAuthorizer, authenticator: Authenticator, endpoint: AuditEndpoint

@@ -292,7 +292,8 @@ class AuthorizedFiles:
         """Open a file for reading, and authorize it by the name in its record.
 
         A user can write a file head that refers to the chunks of another user's file, so the head
-        cannot be trusted. The native protocol does the same (`shardkv/server/chunk_owners.py`).
+        cannot be trusted. The native protocol does the same
+        (`shardkv/group/server/chunk_owners.py`).
         """
         reader = await opening  # no chunk is read yet, so there is nothing to close
         if ALL not in self._store.permissions.reads:

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Sized
 from typing import Protocol
 
-from shardkv.admin.auth_setup import ADMIN
+from shardkv.cluster.admin.auth_setup import ADMIN
 
 log = logging.getLogger("shardkv.node")
 

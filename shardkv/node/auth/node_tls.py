@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from labrpc.grpc.diagnosis import EXPIRED
+from labrpc.grpc.client.diagnosis import EXPIRED
 from labrpc.grpc.tls import Tls
 from shardkv.node.auth.peer_admission import KnownNodes, rejection_reason
 from shardkv.settings import tls_contexts

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Authorizer, CallPolicy, ConnectedPeers, PeerInfo
+from labrpc.grpc.server.authorization import Authorizer, CallPolicy, ConnectedPeers, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.node.auth.authenticator import Authenticator
 

@@ -205,13 +205,13 @@ class NodeGuard:
         self._sender, self._names, self._known = sender, names, known
 
     def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
-        """See `labrpc.grpc.authorization.CallPolicy`."""
+        """See `labrpc.grpc.server.authorization.CallPolicy`."""
         if reason := self(method, body):
             raise Refused("PERMISSION_DENIED", reason)
         return default
 
     def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
-        """See `labrpc.grpc.authorization.CallPolicy`."""
+        """See `labrpc.grpc.server.authorization.CallPolicy`."""
         return response
 
     def __call__(self, method: str, body: bytes) -> str | None:

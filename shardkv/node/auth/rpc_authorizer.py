@@ -8,7 +8,8 @@
 
 Calls with full access are not inspected, apart from the node-only RPCs that require a node
 certificate (`NodeGuard`). All other calls go through `RestrictedCalls`: each method has an access
-rule (`shardkv/access/rpc_table.py`), and `shardkv/server/authorization.py` authorizes the keys.
+rule (`shardkv/access/rpc_table.py`), and `shardkv/group/server/authorization.py` authorizes the
+keys.
 """
 
 import asyncio
@@ -16,8 +17,8 @@ import hmac
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from labrpc.grpc import authorization
-from labrpc.grpc.authorization import CallPolicy, PeerInfo
+from labrpc.grpc.server import authorization
+from labrpc.grpc.server.authorization import CallPolicy, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rpc_table import METHODS
@@ -25,6 +26,7 @@ from shardkv.access.rules import AccessRule, check_access, to_rpc_refusal
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, parse_token
 from shardkv.errors import InvalidCredentials, PermissionDenied, Unavailable
+from shardkv.group.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.access import (
@@ -36,7 +38,6 @@ from shardkv.protocol.access import (
     Identity,
 )
 from shardkv.protocol.admin import Empty, rpc_handler
-from shardkv.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.util.text import shown
 
 Keys = Callable[[], AuthorizingService | None]

@@ -30,8 +30,8 @@ from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
 from raft.host.sessions import SequenceCheck, SessionTable
 from shardkv.errors import ShardKVError
-from shardkv.statemachine import execution
-from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.linearizability import NotLinearizable
 
 Patch = pytest.MonkeyPatch

@@ -380,7 +380,7 @@ def test_range_size_includes_value_files(tmp_path: Path) -> None:
 
 
 def test_head_bytes_covers_row_overhead() -> None:
-    from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES
+    from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 
     assert ROW_OVERHEAD_BYTES <= HEAD_BYTES
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from shardctrler.protocol import CHANGE
 from shardkv.access.rpc_table import (
     AUDITED,

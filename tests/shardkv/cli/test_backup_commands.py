@@ -17,13 +17,13 @@ from raft.disk.records import NodeIdentity
 from shardctrler.codec import decode_config
 from shardctrler.last_backup import last_backup_time, last_point_time
 from shardkv.access.table import encode_table
-from shardkv.backup import files, manifest, service
-from shardkv.backup.history import remote
-from shardkv.backup.history.targets import LocalTarget
-from shardkv.backup.replication import pending_plan
+from shardkv.cluster.backup import files, manifest, service
+from shardkv.cluster.backup.history import remote
+from shardkv.cluster.backup.history.targets import LocalTarget
+from shardkv.cluster.backup.replication import pending_plan
 from shardkv.datadir import access_file, cluster_file, node_directory
+from shardkv.group.statemachine.rows import CONFIG_KEY, decode_config_row
 from shardkv.settings import sources
-from shardkv.statemachine.rows import CONFIG_KEY, decode_config_row
 from simulator.node import CLUSTER
 from tests.support import users
 from tests.support.following import EPOCH

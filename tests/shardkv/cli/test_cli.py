@@ -16,11 +16,11 @@ import pytest
 
 from labrpc.errors import AddressInUse, CannotListen
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
-from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.failures import Exit, report_for
 from shardkv.cli.main import COMMANDS, run, shardkv
 from shardkv.cli.nodes import default_address
 from shardkv.cli.server import quorum_notes
+from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
 from shardkv.version import __version__

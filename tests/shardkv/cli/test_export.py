@@ -16,10 +16,10 @@ from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
 from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
 from shardkv.cli.main import run
+from shardkv.client.interchange.native import BadExport, ExportRow, read_export
+from shardkv.client.interchange.redis_segments import CollectionSurvey
 from shardkv.client.row_import import RowImporter
 from shardkv.errors import DiskFull
-from shardkv.interchange.native import BadExport, ExportRow, read_export
-from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version

@@ -8,10 +8,10 @@ from shardkv.cli.files import files
 from shardkv.cli.main import COMMANDS
 from shardkv.client.recipes.fenced import READS, Fenced
 from shardkv.errors import BadCommand, LockLost, TransactionTooLong, Unavailable
+from shardkv.group.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import BatchWrite, Chunk, Op, Prepare, TransactionId
-from shardkv.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.support.fenced_commands import NO_FENCED_WRITES, WRITES

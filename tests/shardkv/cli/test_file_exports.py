@@ -8,9 +8,9 @@ import pytest
 
 from shardkv.cli.export_command import NAME, ExportWriter, _add_file
 from shardkv.cli.import_command import put_files, put_rows
+from shardkv.client.interchange.native import BadExport, FilePart, read_export
+from shardkv.client.interchange.redis_segments import CollectionSurvey
 from shardkv.client.row_import import RowImporter
-from shardkv.interchange.native import BadExport, FilePart, read_export
-from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version

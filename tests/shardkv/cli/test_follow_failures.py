@@ -10,8 +10,8 @@ import pytest
 
 from labrpc.errors import Refused
 from shardctrler.last_backup import last_point_time
-from shardkv.backup.history import follower, pruning, remote, series_writer
-from shardkv.backup.history.targets import LocalTarget
+from shardkv.cluster.backup.history import follower, pruning, remote, series_writer
+from shardkv.cluster.backup.history.targets import LocalTarget
 from shardkv.protocol import admin
 from shardkv.protocol.backup import HOLD, SETTINGS, NodeSettings
 from tests.support.simulated_cli import SimulatedCli, simulated_cli

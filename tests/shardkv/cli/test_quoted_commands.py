@@ -36,7 +36,7 @@ COMPUTED_NAMES = {
     "shardkv/cli/demo.py: `shardkv ctl VALUE_`",  # the command that the demo runs
     "shardkv/cli/hints.py: `shardkv VALUE_ KEY - < FILE`",  # the command that the user ran
     "shardkv/cli/request.py: `shardkv ctl VALUE_`",  # likewise
-    "shardkv/healing/preconditions.py: `shardkv ctl VALUE_ VALUE_`",  # the step that is blocked
+    "shardkv/cluster/healing/preconditions.py: `shardkv ctl VALUE_ VALUE_`",  # the blocked step
 }
 TEXT = ast.Constant | ast.JoinedStr | ast.BinOp | ast.FormattedValue | ast.IfExp
 IMPERATIVE = re.compile(r"\b(run|try|type)\W+$", re.IGNORECASE)

@@ -6,9 +6,9 @@ import pytest
 
 from raft.types import GroupId
 from shardkv.cli.verify import compare, exit_status, format_comparison
+from shardkv.cluster.verify.comparison import Comparison, Group
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
-from shardkv.verify.comparison import Comparison, Group
 
 VOTERS = tuple(MemberStatus(number, f"n{number}", f"n{number}:1") for number in (1, 2, 3))
 ALONE = NodeStatus(

@@ -19,9 +19,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc import blocking_pool
-from labrpc.grpc.blocking import RECHECK_SECONDS
-from labrpc.grpc.direct_port import DirectOffer
+from labrpc.grpc.client import blocking_pool
+from labrpc.grpc.client.blocking import RECHECK_SECONDS
+from labrpc.grpc.direct.direct_port import DirectOffer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId

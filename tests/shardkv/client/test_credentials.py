@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from labrpc.errors import Refused
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv import aio
 from shardkv.access.tokens import Credential, derive_credential

@@ -15,7 +15,7 @@ import pytest
 import shardkv
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.discovery import ClusterInfo
+from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.sim.loop import run
 from labrpc.transport import Address

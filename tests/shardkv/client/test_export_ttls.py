@@ -7,9 +7,9 @@ import pytest
 
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter, write_rows
-from shardkv.interchange import native
-from shardkv.interchange.rows import ExportResult, ImportOptions
-from shardkv.interchange.source import Source
+from shardkv.client.interchange import native
+from shardkv.client.interchange.rows import ExportResult, ImportOptions
+from shardkv.client.interchange.source import Source
 from shardkv.limits import TTL_SECONDS_MAX
 from shardkv.protocol.kv import TtlResult
 

@@ -12,8 +12,8 @@ from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter
 from shardkv.client.bulk import PutRow
 from shardkv.client.import_export import BATCH_ROWS, with_ttls
+from shardkv.client.interchange.native import FilePart
 from shardkv.client.internals import ClientInternals
-from shardkv.interchange.native import FilePart
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Version

@@ -7,7 +7,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.client.import_export import BATCH_ROWS, Importer
 from shardkv.client.import_pacing import BATCHES_REMEMBERED, PAUSE_SECONDS_MAX
-from shardkv.interchange.rows import Record
+from shardkv.client.interchange.rows import Record
 
 USUAL = 0.02
 

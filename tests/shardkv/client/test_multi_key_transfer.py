@@ -14,9 +14,9 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter, write_rows
-from shardkv.interchange.omissions import warnings_for
-from shardkv.interchange.redis_segments import parse_head
-from shardkv.interchange.writers import WRITERS
+from shardkv.client.interchange.omissions import warnings_for
+from shardkv.client.interchange.redis_segments import parse_head
+from shardkv.client.interchange.writers import WRITERS
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.kv import TtlResult

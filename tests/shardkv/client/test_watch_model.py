@@ -14,10 +14,10 @@ from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.coordination import Change
+from shardkv.group.server.change_feed import RecentChanges
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
 from shardkv.protocol.lists import ListEntry
-from shardkv.server.change_feed import RecentChanges
 from shardkv.types import Version
 
 S = ShardId(0)

@@ -18,9 +18,9 @@ from shardkv.datadir.disk_space import (
     make_ballast,
     release_ballast,
 )
+from shardkv.group.server.group import is_allowed_when_disk_full
 from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
-from shardkv.server.group import is_allowed_when_disk_full
 from shardkv.types import SessionId
 
 S0 = ShardId(0)

@@ -16,9 +16,9 @@ from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.records import FORMAT, IDENTITY_KEY, MARKER_LARGE, NodeIdentity, marker_of
 from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.types import NodeId
+from shardkv.cluster.healing.heartbeats import restart_backoff_seconds
 from shardkv.datadir import node_directory
 from shardkv.datadir.node_directory import NodeLock
-from shardkv.healing.heartbeats import restart_backoff_seconds
 from shardkv.process.checks import check_identity
 from shardkv.process.run import run
 from shardkv.settings.sources import load

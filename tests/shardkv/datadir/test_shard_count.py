@@ -14,11 +14,11 @@ from shardctrler.types import first_config
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.datadir.shard_count import FILE, agreed_count, read_saved, save
+from shardkv.group.statemachine.rows import CONFIG_KEY, encode_config_row
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
-from shardkv.statemachine.rows import CONFIG_KEY, encode_config_row
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from raft.host.rsm import encode_entry
 from raft.types import Entry, EntryKind
 from shardkv.datadir import node_directory
 from shardkv.datadir.node_directory import NodeDatabases
+from shardkv.group.statemachine.rows import CONFIG_KEY
 from shardkv.node.embedded import GROUP
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.statemachine.rows import CONFIG_KEY
 
 NEXT = NEWEST_FORMAT + 1
 RAISE_TO_NEXT = bytes([0x92, NEXT, 13])

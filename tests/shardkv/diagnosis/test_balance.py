@@ -17,11 +17,11 @@ from shardctrler.node_states import NodeState
 from shardkv.cli.explain import plan_lines
 from shardkv.cli.status import StatusView
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.healing.balance_report import balance_report, rebalancing_state
+from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView
 from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.health import Observation
 from shardkv.diagnosis.survey import Survey
-from shardkv.healing.balance_report import balance_report, rebalancing_state
-from shardkv.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView
 from shardkv.protocol.admin import BALANCE, BalanceReport, HealthReport, Peak
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import controller, run_scenario

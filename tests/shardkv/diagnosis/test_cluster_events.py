@@ -11,10 +11,10 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address, CallHandler
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, ShardConfig, View, first_config
-from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.status import merge_event_logs
+from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
+from shardkv.cluster.healing.cluster_view import NodeView
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
-from shardkv.healing.cluster_view import NodeView
 from shardkv.node.event_log import EventRecorder, RecorderContext
 from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation

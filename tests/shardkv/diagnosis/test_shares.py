@@ -15,14 +15,14 @@ from shardctrler.types import (
     View,
 )
 from shardkv.cli.status import StatusView
+from shardkv.cluster.healing.activity import activity_report
+from shardkv.cluster.healing.cluster_view import ClusterView, GroupView
+from shardkv.cluster.healing.planner import Plan
+from shardkv.cluster.healing.step_types import AbortChange, MoveShards, describe
 from shardkv.diagnosis.health import Observation
 from shardkv.diagnosis.migration_events import SHARD_SECONDS_MAX, STALLED_SECONDS, Migration
 from shardkv.diagnosis.shares import Share, migration_json, node_shares
 from shardkv.diagnosis.survey import Survey
-from shardkv.healing.activity import activity_report
-from shardkv.healing.cluster_view import ClusterView, GroupView
-from shardkv.healing.planner import Plan
-from shardkv.healing.step_types import AbortChange, MoveShards, describe
 from shardkv.protocol.admin import BalanceReport, MemberStatus, NodeStatus, ShardStatus
 from shardkv.protocol.monitoring import Activity, Moves, NodeDisk, NodeProgress
 from tests.support.status_reports import node, replica

@@ -16,10 +16,10 @@ from raft.histogram import BOUNDS_US, Histogram
 from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.diagnosis.readiness import local_findings
 from shardkv.errors import LockTimeout
+from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.http.metrics import _node_metrics, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.server.request_metrics import RequestMetrics
 from tests.support.http import World, series, with_world
 from tests.support.node_reports import node
 

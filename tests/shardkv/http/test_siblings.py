@@ -12,9 +12,9 @@ from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.errors import PermissionDenied
-from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.node.grpc_kv import TypedService
+from shardkv.node.hinted_handoff.service import HintedHandoffService
 from simulator.node import HINTS
 from tests.support.http import World, series, with_world
 

@@ -17,14 +17,14 @@ from raft.types import GroupId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS, idle_sessions
+from shardkv.group.statemachine import idempotency
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol import commands, migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS, idle_sessions
-from shardkv.statemachine import idempotency
 from shardkv.types import NO_COPY, Answer, Code, Row, SessionId, Version
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster

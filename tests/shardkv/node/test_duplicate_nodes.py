@@ -11,9 +11,9 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.protocol import admin
-from shardkv.server.config_feed import ConfigFeed
 
 OTHER = "other:1"
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import RpcError
-from labrpc.grpc.kv import _to_status
+from labrpc.grpc.server.kv import _to_status
 from shardctrler.errors import ShardCtrlerError
 from shardkv import errors
 from shardkv.http.problems import problem_of

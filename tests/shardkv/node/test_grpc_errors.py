@@ -9,8 +9,8 @@ import grpc.aio
 import pytest
 
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.in_flight import PortInFlight
-from labrpc.grpc.kv import ERROR_TYPE, KV_SERVICE, CallerInfo, kv_service
+from labrpc.grpc.server.in_flight import PortInFlight
+from labrpc.grpc.server.kv import ERROR_TYPE, KV_SERVICE, CallerInfo, kv_service
 from labrpc.limits import PortLimits
 from shardkv import aio
 from shardkv.client.clerk import Clerk

@@ -38,9 +38,9 @@ from raft.types import (
 )
 from shardctrler.client import ControllerClient
 from shardkv import aio
-from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.configuration import join_initial_groups
-from shardkv.admin.operator import Operator
+from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.configuration import join_initial_groups
+from shardkv.cluster.admin.operator import Operator
 from shardkv.datadir import node_directory
 from shardkv.http.app import App
 from shardkv.http.message import Peer

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from shardkv.admin.bootstrap import GroupSpec, Wait
+from shardkv.cluster.admin.bootstrap import GroupSpec, Wait
 from shardkv.process.auto import with_default_addresses
 from shardkv.process.cluster_formation import (
     Answers,

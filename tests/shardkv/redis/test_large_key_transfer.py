@@ -11,15 +11,15 @@ import pytest
 
 from labrpc.transport import Address
 from shardkv import aio
-from shardkv.backup.create import BackupCreator
 from shardkv.cli.export_command import ExportWriter
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
 from shardkv.client.export_filter import ExportFilter
+from shardkv.client.interchange.redis_segments import CollectionSurvey
+from shardkv.client.interchange.rows import MalformedFile
 from shardkv.client.row_import import RowImporter
-from shardkv.healing.cluster_view import HealPolicy
-from shardkv.interchange.redis_segments import CollectionSurvey
-from shardkv.interchange.rows import MalformedFile
+from shardkv.cluster.backup.create import BackupCreator
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.lists import ListEntry
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys

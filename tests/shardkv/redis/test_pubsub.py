@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from shardkv.group.server import change_feed
 from shardkv.redis import pubsub
 from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
@@ -13,7 +14,6 @@ from shardkv.redis.data.pubsub_messages import (
     message_key_prefix,
 )
 from shardkv.routing import hash_tag
-from shardkv.server import change_feed
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.healing.cluster_view import HealPolicy
+from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.process.node import heal_policy
 from shardkv.settings import sources, table
 from shardkv.settings import values as settings_values

@@ -11,9 +11,9 @@ import pytest
 import shardkv
 from shardkv.access import tokens
 from shardkv.access.tokens import secret_fingerprint
-from shardkv.admin.auth_setup import read_admin_password
 from shardkv.cli.main import run
 from shardkv.client.credentials import Login, login_from_environment, read_token_file
+from shardkv.cluster.admin.auth_setup import read_admin_password
 from shardkv.datadir import node_secret
 from shardkv.errors import InvalidArgument
 from shardkv.settings import secret_files, sources

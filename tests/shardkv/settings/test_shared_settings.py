@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.main import run
+from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.process.up import ChildProcess
 from shardkv.settings import sources
 from shardkv.settings.shared import addresses, check_shareable, own_settings

@@ -17,7 +17,7 @@ from labrpc.sim.loop import VirtualLoop
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
-from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.routing import SlotRouting
 from simulator.cluster import SimCluster
 from tests.support.http import SimFront

@@ -9,8 +9,8 @@ import asyncio
 import os
 from pathlib import Path
 
-from shardkv.migration.driver import MigrationDriver
-from shardkv.migration.plan import Pull
+from shardkv.group.migration.driver import MigrationDriver
+from shardkv.group.migration.plan import Pull
 
 HOLDS = Path(os.environ["TEST_HOLDS"])
 pull_batch = MigrationDriver._pull

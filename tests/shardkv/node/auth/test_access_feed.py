@@ -14,8 +14,8 @@ from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTa
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidCredentials, Unavailable
+from shardkv.group.server.config_feed import WATCH_SECONDS, ConfigFeed
 from shardkv.node.auth.access_feed import AccessFeed
-from shardkv.server.config_feed import WATCH_SECONDS, ConfigFeed
 from tests.support.controllers import ControllerWorld, group
 
 SHOWN = Credential("web", b"w" * 32)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
 from shardctrler.commands import (

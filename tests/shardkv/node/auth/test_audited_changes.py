@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
 from shardctrler.assignment import move_shards_command

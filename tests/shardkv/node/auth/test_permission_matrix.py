@@ -385,7 +385,7 @@ TRANSACTION_WRITES = [
 ]
 CHECKS = {c.CheckKind.VERSION: None, c.CheckKind.VALUE: b"new", c.CheckKind.AT_LEAST: 1}
 KEYLESS = {c.OpenSession, c.OpenSessionFor, c.Finish, c.ResolveOutcome, c.ForgetOutcomes}
-"""These name no keys. `tests/shardkv/server/test_authorization.py` tests who may send them."""
+"""These name no keys. `group/server/test_authorization.py` tests who may send them."""
 
 
 def own_put(shard):

@@ -21,7 +21,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as typed
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from shardkv.access.rpc_table import METHODS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import PeerInfo
+from labrpc.grpc.server.authorization import PeerInfo
 from shardkv.access.rpc_table import METHODS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, User, UserIndex, UserTable

@@ -1,0 +1,1 @@
+"""Direct connections, a plain TCP fast path alongside gRPC. Start with `direct.py`."""

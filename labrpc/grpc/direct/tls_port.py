@@ -1,0 +1,191 @@
+"""An asyncio TLS listener that limits pending connections and spreads out their handshakes.
+
+asyncio notifies a protocol of a connection only after the TLS handshake. A limit enforced there
+would miss connections that never send anything, each of which costs a socket. A handshake also
+takes 1 to 15 ms of event loop time, so hundreds of clients reconnecting after an outage would block
+the loop for as long as an election timeout. This listener therefore starts handshakes one at a time
+and lets other work run in between.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from labrpc.limits import HANDSHAKE_SECONDS
+
+HANDSHAKE_GAP_TURNS: Final = 3
+"""Number of event loop iterations between the starts of two handshakes."""
+SILENT_SECONDS: Final = 0.5
+"""Time after which a connection that has sent nothing gives way to a new one at the limit."""
+
+log = logging.getLogger("labrpc.grpc.tls_port")
+
+
+class TlsPort:
+    """A listening port that uses TLS on all connections.
+
+    Args:
+        protocol_factory: Creates a connection's protocol, which is notified after the handshake.
+        handshakes_max: The limit on connections that have not completed their handshake. A further
+            connection replaces one that has been silent for `SILENT_SECONDS`, or is closed.
+    """
+
+    def __init__(
+        self,
+        protocol_factory: Callable[[], asyncio.Protocol],
+        tls: ssl.SSLContext,
+        *,
+        handshakes_max: int,
+    ) -> None:
+        self._protocol_factory, self._tls = protocol_factory, tls
+        self._handshakes_max = handshakes_max
+        self._sockets: list[socket.socket] = []
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._owned: set[socket.socket] = set()  # accepted, and not yet given to the event loop
+        self._silent: dict[socket.socket, tuple[asyncio.Task[None], float]] = {}  # oldest first
+        self._handshake_lock = asyncio.Lock()
+        self._connect = asyncio.get_running_loop().connect_accepted_socket
+        self.handshakes = 0
+
+    async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
+        """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
+        loop = asyncio.get_running_loop()
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        try:
+            for family, _, _, _, address in dict.fromkeys(found):
+                listening = socket.socket(family, socket.SOCK_STREAM)
+                self._sockets.append(listening)
+                listening.setblocking(False)
+                listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                if family == socket.AF_INET6:
+                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                listening.bind(address)
+                listening.listen(backlog)
+        except OSError:
+            self.close()
+            raise
+        for listening in self._sockets:
+            self._spawn(self._accept(listening))
+
+    def adopt(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
+        """Take over an accepted socket, which may come from another listener."""
+        if self.handshakes >= self._handshakes_max and not self._evict_silent():
+            accepted.close()
+            return
+        self.handshakes += 1
+        self._owned.add(accepted)
+        task = self._spawn(self._handshake(accepted, protocol_factory))
+        self._silent[accepted] = task, asyncio.get_running_loop().time()
+        # A callback also runs for a task that is canceled before it starts.
+        task.add_done_callback(partial(self._on_handshake_done, accepted))
+
+    def close(self) -> None:
+        """Stop accepting connections, and close those that have not completed their handshake."""
+        for task in self._tasks:
+            task.cancel()
+        for listening in self._sockets:
+            listening.close()
+
+    def _spawn(self, work: "asyncio._CoroutineLike[None]") -> "asyncio.Task[None]":
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(lambda _: self._tasks.pop(task))
+        return task
+
+    async def _accept(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                accepted, _ = await loop.sock_accept(listening)
+            except OSError:  # out of file descriptors, or the peer has already disconnected
+                await asyncio.sleep(1.0)
+                continue
+            self.adopt(accepted, self._protocol_factory)
+
+    def _evict_silent(self) -> bool:
+        """Close the oldest connection that has sent nothing, and return whether there was one."""
+        oldest = next(iter(self._silent), None)
+        if oldest is None:
+            return False
+        task, since = self._silent[oldest]
+        if asyncio.get_running_loop().time() - since < SILENT_SECONDS:
+            return False
+        del self._silent[oldest]
+        task.cancel()
+        return True
+
+    def _on_handshake_done(self, accepted: socket.socket, _: object) -> None:
+        self.handshakes -= 1
+        self._silent.pop(accepted, None)
+        if accepted in self._owned:
+            self._owned.remove(accepted)
+            accepted.close()
+
+    async def _handshake(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
+        try:
+            accepted.setblocking(False)
+            async with asyncio.timeout(HANDSHAKE_SECONDS):
+                await _wait_readable(accepted)
+                self._silent.pop(accepted, None)
+                async with self._handshake_lock:
+                    handshake = self._spawn(self._hand_over(accepted, protocol_factory))
+                    handshake.add_done_callback(_log_failure)
+                    for _ in range(HANDSHAKE_GAP_TURNS):
+                        await asyncio.sleep(0)
+                await handshake
+        except (OSError, TimeoutError):  # SSLError is an OSError
+            pass  # The caller or `_hand_over` closes the socket; `_log_failure` logs the cause.
+
+    async def _hand_over(
+        self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
+    ) -> None:
+        """Give a socket to the event loop, which closes it if the handshake does not complete."""
+        self._owned.remove(accepted)
+        try:
+            await self._connect(
+                protocol_factory, accepted, ssl=self._tls,
+                ssl_handshake_timeout=HANDSHAKE_SECONDS,
+            )  # fmt: skip
+        except OSError:  # possibly before the loop took the socket
+            with contextlib.suppress(OSError):
+                accepted.close()
+            raise
+
+
+def _log_failure(handshake: "asyncio.Task[object]") -> None:
+    """Retrieve a handshake's error, even if the task that started it has timed out meanwhile."""
+    if not handshake.cancelled() and (error := handshake.exception()) is not None:
+        log.debug("a TLS handshake failed: %s", error)
+
+
+async def _wait_readable(accepted: socket.socket) -> None:
+    """Wait until the peer has sent data or closed the connection."""
+    loop = asyncio.get_running_loop()
+    ready: asyncio.Future[None] = loop.create_future()
+
+    def on_readable() -> None:
+        if not ready.done():
+            ready.set_result(None)
+
+    loop.add_reader(accepted, on_readable)
+    try:
+        await ready
+    finally:
+        loop.remove_reader(accepted)
+
+
+def has_certificate(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a connection presented a certificate, or its port does not request one."""
+    connection = transport.get_extra_info("ssl_object")
+    if connection is None or connection.context.verify_mode == ssl.CERT_NONE:
+        return True
+    return connection.getpeercert(binary_form=True) is not None

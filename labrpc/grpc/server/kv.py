@@ -1,0 +1,380 @@
+"""The typed gRPC service of `kv.proto`, for clients in other languages.
+
+Each call is one operation or one stream, such as a watch. This layer knows the messages but not
+their meaning; a `KvHandler` executes the operations.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from urllib.parse import unquote
+
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+
+from labrpc.errors import Refused, RpcError, Unknown, Unreachable
+from labrpc.grpc import kv_pb2 as kv
+from labrpc.grpc.server.in_flight import (
+    ConnectionInFlight,
+    PortClosing,
+    PortInFlight,
+    internal_error,
+)
+from labrpc.grpc.tls import certificate_names
+from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
+
+DEADLINE_MARGIN_SECONDS: Final = 0.1
+"""How long before a call's deadline the handler times out.
+
+This leaves time to report whether the operation may have been applied.
+"""
+KV_SERVICE = kv.DESCRIPTOR.services_by_name["Kv"].full_name
+ERROR_TYPE: Final = "shardkv-error-type"
+"""The trailing metadata key that holds the stable name of an error."""
+_DEFAULT_ERROR_TYPES: Final = {
+    grpc.StatusCode.INVALID_ARGUMENT: "bad-request",
+    grpc.StatusCode.RESOURCE_EXHAUSTED: "overloaded",
+    grpc.StatusCode.DEADLINE_EXCEEDED: "outcome-unknown",
+    grpc.StatusCode.ABORTED: "stream-too-slow",
+    grpc.StatusCode.INTERNAL: "internal-error",
+}
+_OPTION_FIELDS: Final = {
+    "dry-run": "dry_run",
+    **dict.fromkeys(("if-version", "if-match", "if-none-match"), "if_version"),
+    "idempotency-key": "request_id",
+    **dict.fromkeys(("ttl", "ttl-seconds", "shardkv-ttl"), "ttl_seconds"),
+    "keep-ttl": "keep_ttl",
+}
+"""Safety options that a client may mistakenly send as metadata, and the field for each."""
+
+Context = grpc.aio.ServicerContext[bytes, bytes]
+Reply = TypeVar("Reply")
+
+
+class KvMethod(NamedTuple):
+    """What the server must know about a method, beyond its declaration in `kv.proto`."""
+
+    handler: str  # The name of the `KvHandler` method that executes it.
+    is_read: bool = False
+    is_long_running: bool = False  # The caller's permissions may change while it runs.
+    is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
+
+
+KV_METHODS: Final = {
+    "Get": KvMethod("get", is_read=True),
+    "Put": KvMethod("put"),
+    "Append": KvMethod("append"),
+    "Delete": KvMethod("delete"),
+    "DeleteMany": KvMethod("delete_many"),
+    "DeleteRange": KvMethod("delete_range", is_long_running=True),
+    "Batch": KvMethod("batch"),
+    "Transact": KvMethod("transact"),
+    "Add": KvMethod("add"),
+    "Snapshot": KvMethod("snapshot", is_read=True, is_long_running=True),
+    "List": KvMethod("list", is_read=True, is_long_running=True),
+    "ListRange": KvMethod("list_range", is_read=True, is_long_running=True),
+    "Count": KvMethod("count", is_read=True, is_long_running=True),
+    "Watch": KvMethod("watch", is_read=True, is_long_running=True),
+    "Expire": KvMethod("expire"),
+    "Persist": KvMethod("persist"),
+    "Remaining": KvMethod("remaining", is_read=True),
+    "Renew": KvMethod("renew"),
+    "PutFile": KvMethod("put_file", is_long_running=True),
+    "GetFile": KvMethod("get_file", is_read=True, is_long_running=True),
+    "Copies": KvMethod("copies", is_read=True),
+    "Merge": KvMethod("merge"),
+    "Status": KvMethod("status", is_read=True, is_public=True),
+}
+
+
+class CallerInfo:
+    """The transport-level identity of a caller. Its properties are computed on demand."""
+
+    __slots__ = ("_address", "_context")
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._address: str | None = None
+
+    @property
+    def authorization(self) -> tuple[bytes, ...]:
+        """The secret `authorization` values in the call's metadata."""
+        metadata = self._context.invocation_metadata() or ()
+        found = [value for name, value in metadata if name == "authorization"]
+        return tuple([each.encode() if isinstance(each, str) else each for each in found])
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names in the client's certificate."""
+        return certificate_names(self._context.auth_context())
+
+    @property
+    def address(self) -> str:
+        """The client's remote host."""
+        if self._address is None:
+            host = unquote(self._context.peer()).partition(":")[2].rpartition(":")[0]
+            self._address = host.strip("[]")
+        return self._address
+
+
+class KvAuthorizer(Protocol):
+    """The policy that authenticates and authorizes typed calls."""
+
+    async def authorize(self, method: str, caller: CallerInfo) -> "KvHandler":
+        """Return the handler for this caller and method. May raise the same errors as a handler."""
+        ...
+
+
+class KvHandler(Protocol):
+    """The executor of typed calls, each of which must finish within `timeout` seconds.
+
+    A method may raise `Refused` (the client receives its code and message), `Unreachable`
+    (UNAVAILABLE: the operation had no effect) or `Unknown` (DEADLINE_EXCEEDED: it may have been
+    applied). Any other exception becomes INTERNAL with a generic message.
+    """
+
+    async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply: ...
+
+    async def put(self, request: kv.PutRequest, timeout: float) -> kv.PutReply: ...
+
+    async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply: ...
+
+    async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply: ...
+
+    async def delete_many(
+        self, request: kv.DeleteManyRequest, timeout: float
+    ) -> kv.DeleteManyReply: ...
+
+    def delete_range(self, request: kv.DeleteRangeRequest) -> AsyncIterator[kv.DeleteRangeReply]:
+        """Delete a range and stream the running total. There is no overall timeout."""
+        ...
+
+    async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply: ...
+
+    async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply: ...
+
+    async def add(self, request: kv.AddRequest, timeout: float) -> kv.AddReply: ...
+
+    async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply: ...
+
+    async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply: ...
+
+    async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply: ...
+
+    async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply: ...
+
+    def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
+        """Stream change events until the client disconnects. There is no timeout."""
+        ...
+
+    async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply: ...
+
+    async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply: ...
+
+    async def remaining(
+        self, request: kv.RemainingRequest, timeout: float
+    ) -> kv.RemainingReply: ...
+
+    async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply: ...
+
+    async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
+        """Store a file, with no overall timeout as long as the client keeps sending."""
+        ...
+
+    def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
+        """Stream a file, with no overall timeout as long as the client keeps reading."""
+        ...
+
+    async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply: ...
+
+    async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply: ...
+
+    async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
+
+
+def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.GenericRpcHandler:
+    """Build the service for a gRPC server whose operations `in_flight` counts."""
+    handlers = {name: _Endpoint(name, kv_authorizer, in_flight).handler() for name in KV_METHODS}
+    return grpc.method_handlers_generic_handler(KV_SERVICE, handlers)
+
+
+class _Endpoint:
+    """Serves the calls of one method."""
+
+    def __init__(self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight) -> None:
+        self._name, self._method = name, KV_METHODS[name]
+        self._authorizer, self._in_flight = authorizer, in_flight
+        self._declared = kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
+        self._decode = getattr(kv, self._declared.input_type.name).FromString
+
+    def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic only in the type stubs
+        if self._declared.client_streaming:
+            return grpc.stream_unary_rpc_method_handler(self._counted(self._upload))
+        if self._declared.server_streaming:
+            return grpc.unary_stream_rpc_method_handler(self._counted(self._stream))
+        return grpc.unary_unary_rpc_method_handler(self._counted(self._unary))
+
+    def _counted(
+        self, handle: Callable[[Any, Context], Awaitable[Reply]]
+    ) -> Callable[[Any, Context], Awaitable[Reply]]:
+        """Count a call's connection against the limit on clients while the call runs."""
+        connections, is_client = self._in_flight.connections, not self._method.is_public
+
+        async def handle_counted(request: Any, context: Context) -> Reply:
+            peer = context.peer()
+            try:
+                connections.begin(peer, is_client=is_client)
+            except Refused as refusal:
+                await _abort(context, refusal)
+            try:
+                return await handle(request, context)
+            finally:
+                connections.end(peer, is_client=is_client)
+
+        return handle_counted
+
+    def _authorize(self, context: Context) -> Awaitable[KvHandler]:
+        if not self._method.is_read:
+            _check_metadata(context)
+        return self._authorizer.authorize(self._name, CallerInfo(context))
+
+    async def _unary(self, raw: bytes, context: Context) -> bytes:
+        try:
+            request = self._decode(raw)
+        except DecodeError as error:
+            await _abort(context, error)
+        left = context.time_remaining()  # None if the client set no deadline
+        timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
+        if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
+            text = "the deadline passed before the request was started; it had no effect"
+            expired = Refused("DEADLINE_EXCEEDED", text)
+            expired.error_type = "unavailable"
+            await _abort(context, expired)
+        # Use one per call, because gRPC itself limits the calls on a connection.
+        usage = ConnectionInFlight()
+        try:
+            self._in_flight.admit(usage, len(raw))
+        except PortClosing as stopping:
+            await _abort(context, Unreachable(str(stopping)))
+        except Refused as refusal:
+            await _abort(context, refusal)
+        loop = asyncio.get_running_loop()
+        outcome: asyncio.Future[bytes] = loop.create_future()
+
+        async def job() -> None:
+            """Execute the operation in a task that continues if the client disconnects."""
+            try:
+                handler = await self._authorize(context)
+                seconds = max(timeout - DEADLINE_MARGIN_SECONDS, timeout / 2)
+                reply = await getattr(handler, self._method.handler)(request, seconds)
+                _resolve(outcome, reply.SerializeToString())
+            except Exception as error:
+                _resolve(outcome, error)
+            finally:
+                self._in_flight.release(usage, len(raw))
+                outcome.cancel()  # no effect if it is already resolved
+
+        self._in_flight.start(job())
+        timer = loop.call_later(timeout, _expire, outcome)
+        try:
+            return await outcome
+        except TimeoutError:
+            await _abort(context, Unknown("the operation timed out"))
+        except Exception as error:
+            await _abort(context, error)
+        finally:
+            timer.cancel()
+
+    async def _stream(self, raw: bytes, context: Context) -> None:
+        try:
+            handler = await self._authorize(context)
+            # Close the generator before reporting an error, as the client may not be reading.
+            found = getattr(handler, self._method.handler)(self._decode(raw))
+            async with aclosing(found) as messages:
+                async for reply in messages:
+                    data = reply.SerializeToString()
+                    async with _transfer_timeout(len(data), "read nothing from this stream"):
+                        await context.write(data)
+        except Exception as error:
+            await _abort(context, error)
+
+    async def _upload(self, messages: AsyncIterator[bytes], context: Context) -> bytes:
+        async def requests() -> AsyncIterator[Message]:
+            while True:
+                async with _transfer_timeout(
+                    BODY_BYTES_MAX // 4, "sent no data, so the file was not written"
+                ):
+                    raw = await anext(messages, None)
+                if raw is None:
+                    return
+                yield self._decode(raw)
+
+        try:
+            handler = await self._authorize(context)
+            reply: Message = await getattr(handler, self._method.handler)(requests())
+            return reply.SerializeToString()
+        except Exception as error:
+            await _abort(context, error)
+
+
+@asynccontextmanager
+async def _transfer_timeout(size: int, what: str) -> AsyncIterator[None]:
+    """Limit the time to transfer a message of `size` bytes, and raise `Refused` on timeout."""
+    seconds = STREAM_IDLE_SECONDS + size / STREAM_RATE_MIN
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise Refused(
+            "ABORTED", f"stream timed out after {seconds:.0f} s: the client {what}"
+        ) from None
+
+
+def _expire(outcome: asyncio.Future[bytes]) -> None:
+    _resolve(outcome, TimeoutError())
+
+
+def _resolve(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
+    if outcome.done():
+        return  # the client has disconnected
+    if isinstance(result, Exception):
+        outcome.set_exception(result)
+    else:
+        outcome.set_result(result)
+
+
+def _check_metadata(context: Context) -> None:
+    """Reject a write that has a safety option in its metadata, where it would have no effect."""
+    for key, _ in context.invocation_metadata() or ():
+        field = _OPTION_FIELDS.get(key.replace("_", "-").removeprefix("x-"))
+        if field is not None:
+            raise Refused(
+                "INVALID_ARGUMENT",
+                f"metadata key {key} is not supported; use a request that has the field {field}",
+            )
+
+
+async def _abort(context: Context, error: Exception) -> NoReturn:
+    """Fail the call with the status code, message and stable name of an error."""
+    code, text = _to_status(error)
+    name = error.error_type if isinstance(error, RpcError) else ""
+    name = name or _DEFAULT_ERROR_TYPES.get(code, "unavailable")
+    await context.abort(code, text, ((ERROR_TYPE, name),))
+
+
+def _to_status(error: Exception) -> tuple[grpc.StatusCode, str]:
+    """Convert an exception to the status code and message for the client."""
+    match error:
+        case DecodeError():
+            return grpc.StatusCode.INVALID_ARGUMENT, "malformed request message"
+        case Refused():
+            return getattr(grpc.StatusCode, error.code, grpc.StatusCode.UNKNOWN), error.message
+        case Unreachable():
+            return grpc.StatusCode.UNAVAILABLE, str(error)
+        case Unknown():
+            return grpc.StatusCode.DEADLINE_EXCEEDED, f"outcome unknown: {error}"
+        case _:
+            return grpc.StatusCode.INTERNAL, internal_error(KV_SERVICE, error).message

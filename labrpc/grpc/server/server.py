@@ -1,0 +1,290 @@
+"""The gRPC server: calls, channels, the typed service, health checks and reflection."""
+
+import asyncio
+import logging
+from typing import Final
+
+import grpc.aio
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+
+from labrpc.address_book import AddressBook
+from labrpc.errors import CannotListen
+from labrpc.grpc import addresses, options, wire_pb2
+from labrpc.grpc.accepted_sockets import AcceptedSockets
+from labrpc.grpc.direct.direct_port import DirectPort
+from labrpc.grpc.handshake import Identity
+from labrpc.grpc.server import reflection
+from labrpc.grpc.server.authorization import Authorizer
+from labrpc.grpc.server.in_flight import PortInFlight
+from labrpc.grpc.server.kv import KV_SERVICE, KvAuthorizer, kv_service
+from labrpc.grpc.server.servicers import WireServices
+from labrpc.grpc.tls import Tls, open_port
+from labrpc.limits import STREAMS_PER_CONNECTION_MAX, PortLimits
+from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandler
+
+_SERVICES: Final = tuple(
+    service.full_name for service in wire_pb2.DESCRIPTOR.services_by_name.values()
+)
+BATCHING_GRPCIO_MAX: Final = (1, 86)
+"""The newest release of grpcio on which `BatchingServer`, which uses its internals, was tested."""
+_TRIAL_SECONDS: Final = 30.0
+"""Time in which a trial `BatchingServer` must start and stop, even on an overloaded machine."""
+_STOP_GRACE_SECONDS: Final = 0.5
+"""Grace period in which closed streams can send their final status to their peers."""
+
+log = logging.getLogger("labrpc.grpc.server")
+
+
+class GrpcServer:
+    """A server that listens at one address.
+
+    A node has one for peers and one for clients, each with its own limits.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        identity: Identity,
+        limits: PortLimits | None = None,
+        *,
+        bind: Address | None = None,
+        tls: Tls | None = None,
+        direct: bool = True,
+        direct_port_offset: int = 0,
+        authorizer: Authorizer | None = None,
+        book: AddressBook | None = None,
+        close_idle: bool = False,
+    ) -> None:
+        """Create a server without opening its port.
+
+        Args:
+            address: `host:port` or `unix:path`. Port 0 selects a free port, which `start` returns.
+            bind: The address to bind, if it differs from `address`. If its port differs too, a port
+                mapping must forward the one to the other.
+            direct: Whether to offer direct connections (`direct.py`).
+            direct_port_offset: The distance from this port to the port for direct connections. If
+                either this or the port to bind is 0, they use an ephemeral port.
+            authorizer: Authorizes peers. If None, every admitted peer is unrestricted.
+            book: Detects frames that were meant for another node; see `WireServices`.
+            close_idle: Whether to close connections that have no stream.
+        """
+        self._idle_options = options.CLOSE_WHEN_IDLE if close_idle else ()
+        self.address = address
+        self._bind, self._tls, self._direct = bind or address, tls, direct
+        self._direct_port_offset = direct_port_offset
+        self._limits = limits or PortLimits()
+        self.in_flight = PortInFlight(self._limits)
+        """Counts the calls in flight against the port's limits."""
+        self._wire = WireServices(identity, self.in_flight, tls, authorizer, book)
+        self._kv: KvAuthorizer | None = None
+        self._health = health.aio.HealthServicer()
+        self._is_serving = True
+        self._server: grpc.aio.Server | None = None
+        self._idle_closer: asyncio.Task[None] | None = None
+        self._slow_path_warning = ""
+
+    def serve(self, method: str, handler: CallHandler) -> None:
+        """Register the handler for `method`. This may be called before or after `start`."""
+        self._wire.call_handlers[method] = handler
+
+    def handler(self, method: str) -> CallHandler | None:
+        """Return the handler that currently serves `method`, if there is one."""
+        return self._wire.call_handlers.get(method)
+
+    def listen(self, handler: FrameHandler) -> None:
+        """Register the handler for incoming frames. This may be called before or after `start`."""
+        self._wire.frame_handler = handler
+
+    def listen_by_name(self, handler: NamedFrameHandler) -> None:
+        """Like `listen`, but also pass the sender's name, as checked by `Tls.check_names`."""
+        self._wire.named_frame_handler = handler
+
+    def has_feed_from(self, name: str) -> bool:
+        """See `WireServices.has_feed_from`."""
+        return self._wire.has_feed_from(name)
+
+    def check_feeds(self) -> None:
+        """See `WireServices.check_feeds`."""
+        self._wire.check_feeds()
+
+    def serve_kv(self, kv_authorizer: KvAuthorizer) -> None:
+        """Enable the typed service of `kv.proto`. This must be called before `start`."""
+        assert self._server is None, "services must be added before the port opens"
+        self._kv = kv_authorizer
+
+    @property
+    def operations(self) -> int:
+        """The number of calls in flight."""
+        return self.in_flight.operations
+
+    @property
+    def refused(self) -> int:
+        """The number of calls rejected because a limit was reached."""
+        return self.in_flight.refused + self.in_flight.connections.rejected
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The port's problems that an operator should know about, one sentence each."""
+        direct = self._wire.direct
+        fallback = "" if direct is None else direct.warning(self._wire.fallback_callers)
+        found = self._slow_path_warning, self.in_flight.connections.warning, fallback
+        return tuple(warning for warning in found if warning)
+
+    @property
+    def fallback_streams(self) -> int:
+        """The number of open streams that use gRPC because they got no direct connection."""
+        return len(self._wire.fallback_callers)
+
+    @property
+    def offers_missed(self) -> int:
+        """See `DirectPort.offers_missed`."""
+        return 0 if self._wire.direct is None else self._wire.direct.offers_missed
+
+    @property
+    def frames_received(self) -> int:
+        """The number of frames received from peers."""
+        return self._wire.frames_received
+
+    @property
+    def frames_failed(self) -> int:
+        """The number of received frames that could not be handled."""
+        return self._wire.frames_failed
+
+    async def start(self) -> Address:
+        """Open the port, and return its address with the port number that was bound.
+
+        Raises:
+            AddressInUse: Another socket is bound to the address.
+            CannotListen: The port cannot be opened for any other reason.
+        """
+        await self.set_serving(self._is_serving)
+        server = await self._create_server()
+        server.add_generic_rpc_handlers(self._wire.handlers())
+        if self._kv is not None:
+            server.add_generic_rpc_handlers((kv_service(self._kv, self.in_flight),))
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        server.add_generic_rpc_handlers(reflection.handlers(self._services))
+        try:
+            bound = await self._open_port(server)
+        except BaseException:
+            await server.stop(None)
+            raise
+        self.address = self._wire.address = addresses.with_bound_port(self.address, bound)
+        await self._open_direct(bound)
+        await server.start()
+        self._server = server
+        if (host := addresses.host_of(self._bind)) is not None:
+            self._idle_closer = asyncio.create_task(self._close_idle_connections(host, bound))
+        return self.address
+
+    async def _open_port(self, server: grpc.aio.Server) -> int:
+        reason = ""
+        for _ in range(addresses.LISTEN_TRIES):
+            await addresses.check_bindable(self._bind)
+            try:
+                return open_port(server, self._bind, self._tls)
+            except RuntimeError as error:  # the port was taken after the probe
+                reason = str(error)
+        raise CannotListen(self._bind, reason)
+
+    @property
+    def _services(self) -> tuple[str, ...]:
+        """The full names of the services on this port."""
+        typed = () if self._kv is None else (KV_SERVICE,)
+        return (*_SERVICES, *typed, health.SERVICE_NAME, *reflection.SERVICES)
+
+    async def _create_server(self) -> grpc.aio.Server:
+        """Create a batching server for a port with the typed service, and grpcio's own otherwise.
+
+        Only typed calls are numerous: peers and Python clients each keep one stream open.
+        """
+        settings = (*options.server(self._limits), *self._idle_options)
+        limits = self._limits
+        calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
+        if self._kv is not None:
+            try:
+                return await _batching_server(settings, calls_max)
+            except _NoBatching as reason:
+                self._slow_path_warning = (
+                    f"typed gRPC calls are slower because {reason}; "
+                    "upgrade shardkv, or install the grpcio version that its constraints.txt names"
+                )
+                log.warning("%s", self._slow_path_warning, exc_info=reason.__cause__)
+        return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
+
+    async def _close_idle_connections(self, host: str, bound: int) -> None:
+        try:
+            sockets = await AcceptedSockets.of_port(host, bound)
+        except OSError as error:
+            log.warning("%s: idle connections will not be closed: %s", self._bind, error)
+        else:
+            await self.in_flight.connections.close_idle(sockets)
+
+    async def _open_direct(self, bound: int) -> None:
+        """Open a port for direct connections if possible. The server also works without one."""
+        host, tls = addresses.host_of(self._bind), self._tls
+        if not self._direct or host is None or (tls is not None and tls.server_context is None):
+            return
+        direct = DirectPort(
+            tls.server_context() if tls and tls.server_context else None,
+            offset=self._direct_port_offset if addresses.port_of(self._bind) else 0,
+            connections_max=self._limits.connections_max,
+        )
+        try:
+            await direct.open(host, bound, self.address)
+        except OSError as error:
+            log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
+        else:
+            self._wire.direct = direct
+
+    async def set_serving(self, serving: bool) -> None:
+        """Set the health check status of the whole port (the name "") and of each service."""
+        self._is_serving = serving
+        state = health_pb2.HealthCheckResponse
+        for service in ("", *self._services):
+            await self._health.set(
+                service, state.SERVING if self._is_serving else state.NOT_SERVING
+            )
+
+    async def close(self, grace: float) -> None:
+        """Stop accepting calls, give running ones `grace` seconds to finish, and close the port."""
+        self.in_flight.close()  # before the first await, so that no new call can start
+        if self._idle_closer is not None:
+            self._idle_closer.cancel()
+        await self._health.enter_graceful_shutdown()
+        await self.in_flight.drain(grace)
+        await self._wire.close(grace)
+        if self._wire.direct is not None:
+            await self._wire.direct.close()
+        if self._server is not None:
+            await self._server.stop(_STOP_GRACE_SECONDS)
+            self._server = None
+        if self._idle_closer is not None:
+            await asyncio.wait([self._idle_closer])
+
+
+class _NoBatching(Exception):
+    """The installed grpcio cannot run `BatchingServer`. The message says why."""
+
+
+async def _batching_server(settings: options.Options, calls_max: int) -> grpc.aio.Server:
+    """Return a `BatchingServer`, or raise `_NoBatching`."""
+    release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
+    if release > BATCHING_GRPCIO_MAX:
+        tested = ".".join(map(str, BATCHING_GRPCIO_MAX))
+        raise _NoBatching(
+            f"grpcio {grpc.__version__} is newer than {tested}, the last release that was tested"
+        )
+    try:
+        from labrpc.grpc.server.batching_server import BatchingServer
+
+        # Even a patch release may change grpcio's internals, so start and stop one without a port.
+        trial = BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+        async with asyncio.timeout(_TRIAL_SECONDS):
+            await trial.start()
+            await trial.stop(None)
+        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+    except Exception as error:
+        raise _NoBatching(
+            f"the fast server does not work with grpcio {grpc.__version__} ({error!r:.200})"
+        ) from error

@@ -1,0 +1,208 @@
+"""Open a file of any format, and validate all of it before anything is written."""
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import PurePath
+from typing import BinaryIO, Final, NamedTuple, cast
+
+from shardkv.client.interchange import native
+from shardkv.client.interchange.csv_reader import CsvReader
+from shardkv.client.interchange.duplicates import count_duplicates
+from shardkv.client.interchange.encoding import detect_encoding, open_text
+from shardkv.client.interchange.json_reader import JsonReader, inspect_first_object
+from shardkv.client.interchange.json_scanner import Scanner
+from shardkv.client.interchange.omissions import is_plain, omission_of
+from shardkv.client.interchange.redis_segments import CollectionSurvey, parse_segment
+from shardkv.client.interchange.rows import (
+    ImportOptions,
+    MalformedFile,
+    Record,
+    UnknownFormat,
+    Warn,
+)
+from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, check_format
+from shardkv.errors import InvalidArgument
+from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.protocol.files import is_head
+from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
+from shardkv.util.text import quoted
+
+_NEUTRAL_SUFFIXES: Final = ("", ".txt")
+
+
+@contextmanager
+def open_rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
+    """Open a file so that it can be read twice. Piped input is spooled to a temporary file."""
+    with open(source, "rb", closefd=source != 0) as file:
+        if file.seekable() and file.tell() == 0:
+            yield file
+            return
+        with tempfile.TemporaryFile() as spooled:
+            shutil.copyfileobj(file, spooled)
+            yield cast(BinaryIO, spooled)
+
+
+class Source:
+    """A validated CSV, JSON Lines or JSON file. Iterating reads it again and yields its rows.
+
+    Args:
+        file: A seekable file.
+        name: The file's name, whose extension indicates the format.
+        prefix: The prefix that the import will add to the keys.
+
+    Attributes:
+        rows: The number of rows to import.
+        duplicates: The number of rows whose key appears on an earlier row.
+        empty_keys: The number of rows that are skipped because their key is empty.
+        survey: The large Redis collections among the rows.
+
+    Raises:
+        MalformedFile: The file is ambiguous or contains a row that the store would reject.
+        InvalidArgument: An option is invalid.
+    """
+
+    def __init__(
+        self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Warn
+    ) -> None:
+        self._records = _open_reader(file, PurePath(name).suffix.lower(), options, warn)
+        self.rows, self.empty_keys, self.survey = 0, 0, CollectionSurvey()
+        self.duplicates = count_duplicates(self._checked_keys(prefix, options, warn))
+
+    def __iter__(self) -> Iterator[Record]:
+        return (record for record in self._records if record.key)
+
+    def _checked_keys(self, prefix: bytes, options: ImportOptions, warn: Warn) -> Iterator[bytes]:
+        """Validate and survey every row, and yield the keys of those that are not internal."""
+        has_ttl, first_empty = False, 0
+        for line, key, value, ttl in self._records:
+            if not key:
+                if not options.skip_empty_keys:
+                    reason = "the key is empty; to skip such rows, pass --skip-empty-keys"
+                    raise MalformedFile(reason, line)
+                self.empty_keys += 1
+                first_empty = first_empty or line
+                continue
+            self.rows += 1
+            has_ttl = has_ttl or ttl is not None
+            if _survey_row(self.survey, prefix, key, value, line) or (
+                parse_segment(key, value) is None and omission_of(key, value, ttl) is None
+            ):
+                yield key
+        if count := self.empty_keys:
+            warn(f"skipped {count} rows with an empty key, the first on line {first_empty}")
+        if options.ttl_field is not None and not has_ttl:
+            warn(f"no row has a TTL in the field {quoted(options.ttl_field)}")
+
+
+class CheckedExport(NamedTuple):
+    """What validating an export in the checksummed format has found."""
+
+    rows: int
+    survey: CollectionSurvey
+    keeps_segments: bool
+    """Whether to restore segments without a head. With 0.3.0, a user exported them separately."""
+    records: Iterator[Record]  # reads the export again, without its files
+
+
+def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
+    """Validate a whole export in the checksummed format.
+
+    Raises:
+        MalformedFile: The export is damaged, or contains a row that cannot be stored.
+    """
+    rows, survey = 0, CollectionSurvey()
+    try:
+        for row in native.read_export(file):
+            if isinstance(row, native.FilePart):
+                _survey_row(survey, prefix, row.key, b"", None)
+                rows += not row.at
+            else:
+                _survey_row(survey, prefix, row.key, row.value, None)
+                rows += 1
+        keeps_segments = not prefix and native.exported_prefix(file).startswith(b"{")
+    except native.BadExport as error:
+        raise MalformedFile(str(error)) from None
+    values = (row for row in native.read_export(file) if not isinstance(row, native.FilePart))
+    records = (Record(0, *row) for row in values)
+    return CheckedExport(rows, survey, keeps_segments, records)
+
+
+def _survey_row(
+    survey: CollectionSurvey, prefix: bytes, key: bytes, value: bytes, line: int | None
+) -> bool:
+    """Validate a row and record its part in a collection. Return whether it is a plain row."""
+    fits = len(prefix) + len(key) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX
+    if fits and is_plain(key, value):
+        return True
+    length = len(native.add_prefix(prefix, key))
+    if length > KEY_BYTES_MAX and parse_segment(key, value) is None:  # Segments are renamed.
+        reason = f"the key is {length} bytes long{' with the prefix' if prefix else ''}"
+        raise MalformedFile(f"{reason}, but the limit is {KEY_BYTES_MAX}: {quoted(key)}", line)
+    if len(value) > VALUE_BYTES_MAX:
+        reason = f"the value is {len(value)} bytes long, but the limit is {VALUE_BYTES_MAX}"
+        raise MalformedFile(reason, line)
+    if is_head(value):
+        reason = f"the value of {quoted(key)} starts with a marker reserved for files"
+        raise MalformedFile(reason, line)
+    original = original_of(key) if prefix else None
+    if original is not None and sibling_prefix(prefix + original) is None:
+        raise MalformedFile(
+            f"{quoted(original)} has siblings, which {quoted(prefix + original)} cannot have; use "
+            "a shorter prefix, or one without braces",
+            line,
+        )
+    survey.add(key, value, line)
+    return False
+
+
+def _open_reader(
+    file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn
+) -> Iterable[Record]:
+    kind = None if options.format is None else check_format(options.format)
+    is_table = options.describes_table
+    if (
+        kind is None
+        and not is_table
+        and suffix not in (*FORMAT_OF_SUFFIX, ".tsv", *_NEUTRAL_SUFFIXES)
+    ):
+        raise UnknownFormat(
+            f"the extension {quoted(suffix)} is unknown; if this is CSV, JSON Lines or JSON, pass "
+            "--format"
+        )
+    encoding = detect_encoding(file, options.encoding, warn)
+    kind = kind or _detect_format(file, encoding, suffix, options)
+    if kind != "csv":
+        if is_table:
+            raise InvalidArgument(f"separator, header and quotes apply to CSV, not to {kind}")
+        return JsonReader(file, encoding, options, warn, lines=kind == "jsonl")
+    if suffix == ".tsv" and options.separator is None:
+        with open_text(file, encoding) as text:
+            if "\t" in text.readline(KEY_BYTES_MAX + 3):
+                options = replace(options, separator="\t")
+    return CsvReader(file, encoding, options, warn)
+
+
+def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOptions) -> str:
+    with open_text(file, encoding) as text:
+        first = Scanner(text).peek()
+    named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
+    if named == "jsonl":  # An export of no keys is empty.
+        return named
+    if not first:  # This is more often a failed pipeline than an empty data set.
+        raise UnknownFormat("it is empty; if it is an export of no keys, pass --format jsonl")
+    if named == "csv" or (named is None and (first not in "[{" or options.describes_table)):
+        return "csv"
+    found = inspect_first_object(file, encoding)
+    is_line = found.is_record and found.is_one_line
+    if found.has_more or (named is None and (is_line or options.selects_fields)):
+        return "jsonl"
+    if found.is_record and not options.selects_fields:
+        raise MalformedFile(
+            "the object could be one record with a key and a value, or map each of its names to a "
+            "value; pass --format jsonl for one record, or --format json for one key per name"
+        )
+    return "json"

@@ -1,0 +1,149 @@
+"""A history at an fsspec URL, such as `s3://bucket/path`.
+
+Only put, get, list and delete are used. There is no lock and no rename, which is safe because every
+process writes its own series, and a file counts only once a later segment has its hash. fsspec's
+own settings, such as environment variables, provide the credentials.
+"""
+
+import contextlib
+import io
+from collections.abc import Iterator
+from typing import IO, Any, Final
+
+from shardkv.cluster.backup.history.targets import NewFile
+from shardkv.cluster.backup.rows import BackupDamaged
+from shardkv.limits import MIB
+from shardkv.settings.table import ConfigError
+
+PART_BYTES: Final = 32 * MIB
+"""The size of an upload's parts. S3 allows 10,000, which limits a group's snapshot to 312 GiB."""
+HEADER_BYTES: Final = 64 * 1024
+READ_BYTES: Final = 4 * MIB
+PREFETCH_SEGMENTS: Final = 10  # the size of the S3 client's connection pool
+
+
+class RemoteTarget:
+    """A `Target` on an fsspec file system.
+
+    Raises:
+        ConfigError: The URL is invalid, or the package for its protocol is not installed.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            from fsspec.core import url_to_fs
+
+            # A cached listing would hide new files. With concurrency, s3fs adds a HEAD to each GET.
+            options = {"use_listings_cache": False, "skip_instance_cache": True}
+            s3_options = {"max_concurrency": 1} if url.startswith("s3") else {}
+            self._files, root = url_to_fs(url, **options, **s3_options)
+        except ImportError as error:
+            extra = "s3" if url.startswith("s3") else "fsspec"
+            raise ConfigError(
+                f"cannot use this URL: {error}; install the extra `shardkv[{extra}]`"
+            ) from error
+        except ValueError as error:
+            raise ConfigError(f"cannot use this URL: {error}") from error
+        self._root: str = root.rstrip("/")
+        # The asynchronous file systems are object stores. Their `mkdir` would create a mistyped
+        # bucket, and they need no directories.
+        self._has_directories = not self._files.async_impl
+        self.prefetch = PREFETCH_SEGMENTS if self._files.async_impl else 0  # needs thread safety
+
+    def _path(self, *parts: str) -> str:
+        return "/".join([self._root, *filter(None, parts)])
+
+    def names(self, series: str = "") -> list[str]:
+        return list(self.sizes(series))
+
+    def sizes(self, series: str) -> dict[str, int]:
+        with _as_os_error(path := self._path(series)):
+            found = {one["name"].rstrip("/"): one for one in self._files.ls(path, detail=True)}
+        return {name.rpartition("/")[2]: found[name].get("size") for name in found if name != path}
+
+    @contextlib.contextmanager
+    def open(self, series: str, name: str) -> Iterator[IO[bytes]]:
+        with _as_os_error(path := self._path(series, name)):
+            if name.endswith(".segment"):  # Their size is bounded, so one request is enough.
+                yield io.BytesIO(self._files.cat_file(path))
+            else:
+                with self._files.open(path, block_size=READ_BYTES) as file:
+                    yield file
+
+    def open_header(self, series: str, name: str) -> contextlib.AbstractContextManager[IO[bytes]]:
+        """Fetch only a segment's start if that has its header. S3 has no range of an empty file."""
+        with contextlib.suppress(OSError), _as_os_error(path := self._path(series, name)):
+            if (data := self._files.cat_file(path, start=0, end=HEADER_BYTES)).count(b"\n") >= 2:
+                return io.BytesIO(data)
+        return self.open(series, name)
+
+    def create(self, series: str, name: str) -> NewFile:
+        return _Upload(self._files, self._path(series, name))
+
+    def delete(self, series: str, name: str) -> None:
+        with _as_os_error(path := self._path(series, name)):
+            self._files.rm_file(path)
+
+    def create_series(self, series: str) -> None:
+        if self._has_directories:
+            with _as_os_error(path := self._path(series)):
+                self._files.makedirs(path, exist_ok=True)
+
+    def delete_series(self, series: str) -> None:
+        if self._has_directories:
+            with _as_os_error(path := self._path(series)):
+                self._files.rmdir(path)
+
+
+class _Upload:
+    """A small file takes one request. A large one is uploaded in parts, and completed on commit."""
+
+    def __init__(self, files: Any, path: str) -> None:
+        self._files, self._path = files, path
+        self._buffer = bytearray()
+        self._stream: Any = None
+
+    def write(self, data: bytes) -> None:
+        with _as_os_error(self._path):
+            self._buffer += data
+            while len(self._buffer) >= PART_BYTES:  # Some servers require parts of one size.
+                self._stream = self._stream or self._files.open(
+                    self._path, "wb", block_size=PART_BYTES, autocommit=False
+                )
+                self._stream.write(self._buffer[:PART_BYTES])
+                del self._buffer[:PART_BYTES]
+
+    def commit(self) -> None:
+        with _as_os_error(self._path):
+            if self._stream is None:
+                self._files.pipe_file(self._path, bytes(self._buffer))
+            else:
+                self._stream.write(self._buffer)
+                self._stream.close()
+                self._stream.commit()
+                self._stream = None
+
+    def discard(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            # If the server is unreachable, the parts stay until its lifecycle rule removes them.
+            with contextlib.suppress(OSError), _as_os_error(self._path):
+                try:
+                    stream.discard()
+                finally:
+                    stream.closed = True  # Otherwise its finalizer would upload the rest.
+
+
+@contextlib.contextmanager
+def _as_os_error(path: str) -> Iterator[None]:
+    """Report any failure as an `OSError` with the path. Each backend has exceptions of its own."""
+    try:
+        yield
+    except BackupDamaged:  # from the reader of an open file
+        raise
+    except Exception as error:
+        kind = type(error) if type(error) in (FileNotFoundError, PermissionError) else OSError
+        if any(code in str(error.__cause__) for code in ("(InvalidToken", "(TokenRefreshRequired")):
+            kind = PermissionError  # s3fs does not recognize these as credential errors.
+        reason = "not found" if str(error) == path else str(error) or type(error).__name__
+        raise kind(None, reason, path) from error

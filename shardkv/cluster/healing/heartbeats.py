@@ -1,0 +1,202 @@
+"""Node heartbeats, which report a node and the groups it leads to the controller's leader.
+
+The messages are defined in `shardkv/protocol/admin.py` and `shardkv/protocol/placement.py`.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from labrpc.errors import Refused, RpcError
+from labrpc.transport import Transport
+from raft.core.membership import members
+from raft.host.host import Host
+from raft.host.replica import Replica
+from raft.types import NO_REPLICA, Member
+from shardkv.cluster.admin.operator import is_mismatch
+from shardkv.cluster.healing.cluster_view import EMPTY_VOLUME
+from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.protocol.admin import (
+    BEAT,
+    BEAT_2,
+    BadAdmin,
+    Empty,
+    Follower,
+    FullHeartbeat,
+    LedGroup,
+    MemberStatus,
+    NodeHeartbeat,
+    Utilization,
+    rpc_handler,
+)
+from shardkv.protocol.placement import BEAT_3, GroupSize, StorageHeartbeat, Volume
+
+BEAT_SECONDS: Final = 0.8
+"""The heartbeat timeout, after which a node counts as unresponsive in this poll."""
+_VERSIONS: Final[tuple[tuple[str, type[StorageHeartbeat | FullHeartbeat | NodeHeartbeat]], ...]] = (
+    (BEAT_3, StorageHeartbeat),
+    (BEAT_2, FullHeartbeat),
+    (BEAT, NodeHeartbeat),
+)
+SLOW_DISK_SECONDS: Final = 60.0
+"""How long a node receives no leadership transfers after its disk stalled a group that it led."""
+
+
+RESTART_BACKOFF_SECONDS: Final = 20.0
+"""How long a restarted node receives no leadership transfers, since it may crash again."""
+RESTART_BACKOFF_FACTOR: Final = 4
+"""The factor by which that backoff grows with each further restart in quick succession."""
+RESTART_BACKOFF_SECONDS_MAX: Final = 1800.0
+
+
+def restart_backoff_seconds(restarts: int) -> float:
+    """Return the leadership backoff after this many recent restarts, or 0 if there were none."""
+    if not restarts:
+        return 0.0
+    backoff = RESTART_BACKOFF_SECONDS * RESTART_BACKOFF_FACTOR ** min(restarts - 1, 10)
+    return min(backoff, RESTART_BACKOFF_SECONDS_MAX)
+
+
+class LocalNodeState(NamedTuple):
+    """The node-level state that is included in a heartbeat."""
+
+    boot: int
+    running: bool = True
+    has_disk_space: bool = True
+    work: Utilization = Utilization(0, 0, "", ())
+    backoff_over: bool = True
+    new: bool = False  # The node has never held a replica.
+    location: str = ""
+    volume: Volume = EMPTY_VOLUME
+    sizes: tuple[GroupSize, ...] = ()  # of the data groups that the node leads
+    unused: tuple[int, ...] = ()  # the unjoined groups whose replica has never held a shard
+
+
+class Heartbeat(NamedTuple):
+    """A node's heartbeat, with the extensions that its version sends."""
+
+    beat: NodeHeartbeat
+    full: FullHeartbeat | None = None
+    storage: StorageHeartbeat | None = None
+
+    @staticmethod
+    def of(reply: StorageHeartbeat | FullHeartbeat | NodeHeartbeat) -> "Heartbeat":
+        if isinstance(reply, StorageHeartbeat):
+            return Heartbeat(reply.full.beat, reply.full, reply)
+        return (
+            Heartbeat(reply.beat, reply) if isinstance(reply, FullHeartbeat) else Heartbeat(reply)
+        )
+
+
+async def fetch_heartbeat(transport: Transport, node: str, client: str) -> Heartbeat | None:
+    """Return a node's heartbeat, or None if it does not respond."""
+    for method, kind in _VERSIONS:
+        try:
+            found = Heartbeat.of(
+                await call_node(transport, client, method, kind, seconds=BEAT_SECONDS)
+            )
+        except Refused as error:
+            if error.code == "UNIMPLEMENTED":
+                continue
+            if is_mismatch(error) or error.code != "UNAVAILABLE":
+                return None
+            # The node is starting.
+            return Heartbeat(
+                NodeHeartbeat(
+                    node, 0, running=0, has_disk_space=1, is_disk_fast=1, replicas=(), led=()
+                )
+            )
+        except (RpcError, BadAdmin):
+            return None
+        return found if found.beat.node == node else None  # Another node may have its address.
+    return None
+
+
+def serve_heartbeats(
+    transport: Transport,
+    host: Host,
+    own: Callable[[], LocalNodeState],
+    moving: Callable[[int], bool],
+) -> None:
+    """Register the heartbeat handlers that the controller's leader calls.
+
+    Args:
+        moving: Returns whether shards of a group are migrating.
+    """
+
+    async def answer(_: Empty) -> NodeHeartbeat:
+        return make_heartbeat(host, own(), moving)
+
+    async def answer_in_full(_: Empty) -> FullHeartbeat:
+        return full_heartbeat(host, own(), moving)
+
+    async def answer_with_storage(_: Empty) -> StorageHeartbeat:
+        return storage_heartbeat(host, own(), moving)
+
+    transport.serve(BEAT, rpc_handler(Empty, answer))
+    transport.serve(BEAT_2, rpc_handler(Empty, answer_in_full))
+    transport.serve(BEAT_3, rpc_handler(Empty, answer_with_storage))
+
+
+def storage_heartbeat(
+    host: Host, own: LocalNodeState, moving: Callable[[int], bool]
+) -> StorageHeartbeat:
+    """Return a heartbeat extended with the node's capacity and the size of its shards."""
+    return StorageHeartbeat(full_heartbeat(host, own, moving), own.volume, own.sizes, own.unused)
+
+
+def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullHeartbeat:
+    """Return a heartbeat extended with the node's load and location."""
+    filled = 1000 - 1000 * own.volume.free_bytes // max(1, own.volume.total_bytes)
+    return FullHeartbeat(
+        make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled
+    )
+
+
+def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> NodeHeartbeat:
+    """Build a heartbeat from local state."""
+    now = asyncio.get_running_loop().time()
+    replicas = [replica for _, replica in sorted(host.replicas.items())]
+    slow_at = max((replica.core.slow_disk_at for replica in replicas), default=float("-inf"))
+    return NodeHeartbeat(
+        str(host.node),
+        own.boot,
+        (1 if own.backoff_over else 2) if own.running else 0,
+        int(own.has_disk_space),
+        int(now - slow_at > SLOW_DISK_SECONDS),
+        tuple((replica.gid, replica.id) for replica in replicas),
+        tuple(_led(replica, moving(replica.gid), now) for replica in replicas if replica.is_leader),
+    )
+
+
+def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
+    core = replica.core
+    membership = core.membership
+    settled = core.log.membership_index <= core.commit and core.transfer_target == NO_REPLICA
+    nodes = {member.id: str(member.node) for member in members(membership).values()}
+    return LedGroup(
+        replica.gid,
+        replica.record.uuid,
+        core.term,
+        _member_statuses(membership.voters),
+        _member_statuses(membership.outgoing),
+        _member_statuses(membership.learners),
+        tuple(membership.promote),
+        tuple(membership.leaving),
+        membership.next_id,
+        int(settled),
+        int(moving),
+        tuple(
+            Follower(
+                nodes[follower],
+                max(0, core.log.last.index - progress.match),
+                max(0, int((now - progress.last_contact) * 1000)),
+            )
+            for follower, progress in core.progress.items()
+            if follower in nodes
+        ),
+    )
+
+
+def _member_statuses(found: tuple[Member, ...]) -> tuple[MemberStatus, ...]:
+    return tuple(MemberStatus(member.id, str(member.node), member.address) for member in found)

@@ -1,0 +1,279 @@
+"""The node side of a replica comparison: hash the local state at a given log index.
+
+All replicas must hash the same state. A committed index identifies one entry forever, and every
+replica applies the log in order, so the state after a given entry is identical on all correct
+replicas. States from different indexes cannot be compared, and with ongoing writes, replicas never
+happen to rest at the same index. Each replica is therefore first told to wait, and the leader then
+appends a *marker*, an entry without a command (`rsm.NO_COMMANDS`). Each replica pins a database
+snapshot in the same step that applies the marker (`Replica.capture_after`), and reads it later,
+unaffected by further writes.
+
+An alternative would be to choose an index slightly ahead of the leader. However, an idle group
+never reaches that index, and under load a slow RPC arrives too late. A marker is available
+immediately and costs one small entry. It carries no ID, so if two comparisons of one group overlap,
+a replica may pin its state at the other one's marker. The reply includes the index, and the caller
+compares only equal indexes and otherwise retries (`comparison.py`).
+
+Pinning a snapshot copies nothing, but the database must retain old rows until it has been read.
+Reading proceeds in slices of about 1 ms, with pauses that enforce the requested rate, and keeps one
+row in memory. A node holds at most `JOBS_MAX` snapshots, each only while the caller keeps
+polling its progress.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
+from random import Random
+from typing import Final
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from raft.errors import Overloaded
+from raft.host.background import start_background_task
+from raft.host.host import Host
+from raft.host.replica import Replica
+from raft.host.rsm import NO_COMMANDS
+from raft.ports import Capture
+from raft.types import GroupId
+from shardkv.cluster.verify.replica_eviction import can_still_commit
+from shardkv.group.statemachine.digests import Digest, digests
+from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.verify import (
+    BEGIN,
+    CONDEMN,
+    DONE,
+    MARK,
+    PROGRESS,
+    READING,
+    WAITING,
+    AppendMarker,
+    BeginDigest,
+    DigestStarted,
+    DiscardReplica,
+    MarkerPosition,
+    ProgressQuery,
+    ReplicaDiscarded,
+    ShardDigest,
+    VerifyProgress,
+)
+
+log = logging.getLogger("shardkv.verify_service")
+
+JOBS_MAX: Final = 16
+"""The maximum number of comparisons on a node, whether waiting, reading or finished."""
+IDLE_SECONDS: Final = 30.0
+"""How long a comparison is kept without being polled."""
+SLICE_PAUSE_SECONDS: Final = 0.004
+"""The minimum pause between slices, which leaves most CPU time to clients at any rate."""
+DROP_SECONDS: Final = 10.0
+"""How long a divergent replica stays stopped before its data is deleted.
+
+If the others cannot commit without it (`replica_eviction.py`), the check repeats at this interval.
+"""
+DIVERGED_REASON: Final = "its state differs from that of the other replicas"
+"""The prefix of the stop reason of a divergent replica."""
+
+
+class _DigestJob:
+    """One comparison on one replica: waiting for the marker, reading, or finished."""
+
+    def __init__(self, replica: Replica, request: BeginDigest) -> None:
+        self.replica = replica
+        self.wanted = frozenset(request.shards)
+        self.rate = max(1, request.bytes_per_second)
+        self.state = WAITING
+        self.capture: Capture | None = None
+        self.index = self.term = self.bytes_read = 0
+        self.digests: dict[int, bytes] = {}
+        self.task: asyncio.Task[None] | None = None
+        self.timer: asyncio.TimerHandle | None = None
+        self.cancel_capture = replica.capture_after(NO_COMMANDS, self._on_captured)
+
+    def _on_captured(self, capture: Capture) -> None:
+        self.capture, self.state = capture, READING
+        self.index, self.term = capture.meta.last
+        self.task = start_background_task(self._read(capture), "a replica's state was not hashed")
+
+    async def _read(self, capture: Capture) -> None:
+        try:
+            with closing(digests(capture.reader, self.replica.gid, self.wanted)) as slices:
+                for found in slices:
+                    if isinstance(found, Digest):
+                        self.digests[found.shard] = found.digest
+                        continue
+                    self.bytes_read += found
+                    await asyncio.sleep(max(found / self.rate, SLICE_PAUSE_SECONDS))
+            self.state = DONE
+        finally:
+            self.release_snapshot()
+
+    def release_snapshot(self) -> None:
+        """Release the database snapshot."""
+        if self.capture is not None:
+            self.capture.close()
+            self.capture = None
+
+    def cancel(self) -> None:
+        """Cancel the job."""
+        self.cancel_capture()
+        if self.timer is not None:
+            self.timer.cancel()
+        if self.task is not None:
+            self.task.cancel()  # The task releases its snapshot.
+
+
+class VerifyService:
+    """The handler of a node's `verify.*` RPCs.
+
+    Args:
+        retire: Stops the local replica of a group and durably deletes it.
+        rng: The source of tickets, which are random so that they do not repeat after a restart.
+    """
+
+    def __init__(
+        self, host: Host, retire: Callable[[GroupId], Awaitable[None]], rng: Random
+    ) -> None:
+        self._host = host
+        self._retire = retire
+        self._rng = rng
+        self._jobs: dict[int, _DigestJob] = {}
+        self._dropping: dict[GroupId, asyncio.Task[None]] = {}
+        self._transport: Transport | None = None
+
+    def serve(self, transport: Transport) -> None:
+        """Register the RPC handlers, and use the transport to query other nodes."""
+        self._transport = transport
+        transport.serve(BEGIN, rpc_handler(BeginDigest, self.begin))
+        transport.serve(MARK, rpc_handler(AppendMarker, self.mark))
+        transport.serve(PROGRESS, rpc_handler(ProgressQuery, self.progress))
+        transport.serve(CONDEMN, rpc_handler(DiscardReplica, self.condemn))
+
+    async def close(self) -> None:
+        """Cancel all jobs and release their snapshots."""
+        tasks = [job.task for job in self._jobs.values() if job.task is not None]
+        for ticket in list(self._jobs):
+            self._remove_job(ticket)
+        for dropping in self._dropping.values():
+            dropping.cancel()
+        await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
+
+    async def begin(self, request: BeginDigest) -> DigestStarted:
+        """Start a job that waits for the group's next marker."""
+        replica = self._replica(request.gid, request.uuid)
+        if len(self._jobs) >= JOBS_MAX:
+            raise Refused(
+                "RESOURCE_EXHAUSTED",
+                f"this node has reached its limit of {JOBS_MAX} concurrent comparisons",
+            )
+        ticket = self._rng.getrandbits(62)
+        self._jobs[ticket] = _DigestJob(replica, request)
+        self._reset_idle_timer(ticket)
+        return DigestStarted(ticket, replica.id)
+
+    async def mark(self, request: AppendMarker) -> MarkerPosition:
+        """Append a marker to the log of a group that this node leads."""
+        replica = self._replica(request.gid, request.uuid)
+        try:
+            entry_id = replica.propose(NO_COMMANDS)
+        except Overloaded as error:
+            raise Refused("RESOURCE_EXHAUSTED", str(error)) from None
+        if entry_id is None:
+            raise Refused("ABORTED", "this node is not the group's leader; retry")
+        return MarkerPosition(entry_id.index, entry_id.term)
+
+    async def progress(self, request: ProgressQuery) -> VerifyProgress:
+        """Return the progress of a comparison."""
+        job = self._get_job(request.ticket)
+        if job.state == WAITING:
+            _check_running(job.replica)
+        self._reset_idle_timer(request.ticket)
+        finished = sorted(job.digests.items()) if job.state == DONE else []
+        shards = tuple(ShardDigest(*one) for one in finished)
+        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards)
+
+    async def condemn(self, request: DiscardReplica) -> ReplicaDiscarded:
+        """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
+
+        The node trusts the caller that the other replicas agree, but checks against its own digest
+        that this replica differs. A request meant for another replica or an earlier state therefore
+        has no effect.
+        """
+        job = self._get_job(request.ticket)
+        if job.state != DONE or job.digests.get(request.shard, b"") == request.digest:
+            raise Refused(
+                "FAILED_PRECONDITION", "this replica is not known to differ from the others"
+            )
+        replica = job.replica
+        gid = replica.gid
+        what = "the whole state" if gid == 0 else f"shard {request.shard}"
+        others = ", ".join(request.others)
+        reason = f"{DIVERGED_REASON}: {others} agree on {what} at entry {job.index}"
+        if replica.stop_reason is None:
+            log.error("group %d: stopping replica %d: %s", gid, replica.id, reason)
+            replica.stop(reason)
+        if gid not in self._dropping:
+            addresses = dict(zip(request.others, request.addresses, strict=False))
+            work = start_background_task(
+                self._drop(replica, addresses), "a diverged replica was not deleted"
+            )
+            self._dropping[gid] = work
+            work.add_done_callback(lambda _: self._dropping.pop(gid, None))
+        return ReplicaDiscarded()
+
+    async def _drop(self, replica: Replica, addresses: Mapping[str, str]) -> None:
+        """Delete the data of a permanently stopped replica once the group can commit without it.
+
+        The group treats it as a voter that lost its disk, and self-healing replaces it.
+
+        Args:
+            addresses: The client address of each other member, by node name.
+        """
+        assert self._transport is not None, "serve() must be called first"
+        gid, uuid = replica.gid, replica.record.uuid
+        while self._host.replicas.get(gid) is replica:
+            await asyncio.sleep(DROP_SECONDS)
+            if not await can_still_commit(self._transport, addresses, gid, uuid):
+                log.info(
+                    "group %d: keeping the data of replica %d until the other voters can "
+                    "commit without it",
+                    gid,
+                    replica.id,
+                )
+            elif self._host.replicas.get(gid) is replica:
+                log.warning(
+                    "group %d: deleting the data of diverged replica %d; it will be rebuilt "
+                    "from the other replicas", gid, replica.id,
+                )  # fmt: skip
+                await self._retire(gid)
+
+    def _replica(self, gid: int, uuid: bytes) -> Replica:
+        replica = self._host.replicas.get(GroupId(gid))
+        if replica is None or replica.record.uuid != uuid:
+            raise Refused("NOT_FOUND", f"this node has no replica of group {gid} with that UUID")
+        _check_running(replica)
+        return replica
+
+    def _get_job(self, ticket: int) -> _DigestJob:
+        job = self._jobs.get(ticket)
+        if job is None:
+            raise Refused("NOT_FOUND", "unknown comparison: it expired, or the node restarted")
+        return job
+
+    def _reset_idle_timer(self, ticket: int) -> None:
+        """Reset the job's idle timer to `IDLE_SECONDS`."""
+        job = self._jobs[ticket]
+        if job.timer is not None:
+            job.timer.cancel()
+        loop = asyncio.get_running_loop()
+        job.timer = loop.call_later(IDLE_SECONDS, self._remove_job, ticket)
+
+    def _remove_job(self, ticket: int) -> None:
+        job = self._jobs.pop(ticket, None)
+        if job is not None:
+            job.cancel()
+
+
+def _check_running(replica: Replica) -> None:
+    if replica.stop_reason is not None:
+        raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stop_reason}")

@@ -1,0 +1,471 @@
+"""Per-key authorization of RPCs from restricted users, who may not write every key.
+
+`AuthorizingService` sits in front of the ordinary services and passes on only the permitted
+operations. Operators, nodes and clusters without authentication bypass it and pay nothing. It
+maintains these invariants:
+
+1. *Keys are authorized first.* An operation is authorized by its keys before any row is read
+   (`shardkv/access/operations.py`). A denied operation is removed from its frame and the others
+   proceed, because unrelated tasks of a program share frames. A protocol version 1 client does not
+   understand the per-operation result, so its whole frame is rejected before any of it runs.
+2. *A user can use only their own sessions* (`session_owners.py`). This applies both to the session
+   that numbers a command and to the session that identifies its transaction. A user therefore
+   cannot prepare, finish, settle or forget another user's transaction. Another user's session is
+   reported as expired, just like one that never existed. If that happens to a transaction, the
+   leaders resolve it as abandoned.
+3. *A decision cannot become stale.* Frames may wait between this check and the log. However, a
+   session's owner never changes, and a file record is replaced only at the version that was
+   checked. Reading a chunk requires permission to read its file (`chunk_owners.py`), so revoking
+   that permission stops a download.
+4. *Responses are authorized again.* If permissions change while a call is waiting, its response
+   omits every key that the user may no longer read (`filter_reply`). A write that was already
+   admitted stays applied and is acknowledged.
+
+A list, count or watch is authorized by its prefix. Rows are read only from that prefix, whatever
+cursor or bounds the request gives (`StoreMachine.spans`).
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from labrpc.transport import CallHandler
+from raft.errors import RaftError
+from shardctrler.types import ShardId
+from shardkv.access import permissions as needs
+from shardkv.access.operations import (
+    authorize_operation,
+    authorize_read,
+    may_write_file,
+    replaced_record,
+)
+from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
+from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
+from shardkv.errors import PermissionDenied
+from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
+from shardkv.group.server.group import GroupServer, marked_shards
+from shardkv.group.server.invalid_operations import serve_valid_part, valid_part
+from shardkv.group.server.read_service import ReadService
+from shardkv.group.server.service import StoreService, decode_or_refuse
+from shardkv.group.server.session_owners import Session, SessionOwners
+from shardkv.protocol import admin
+from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import (
+    ClientRequest,
+    Finish,
+    ForgetOutcomes,
+    Mutation,
+    OpenSession,
+    OpenSessionFor,
+    Prepare,
+)
+from shardkv.protocol.export_pages import LIST_EXPORT
+from shardkv.protocol.files import is_chunk_key
+from shardkv.protocol.hinted_handoff import HINT, HINT_2, HintedOp, decode_hinted_request
+from shardkv.protocol.kv import (
+    KV,
+    LEVELS,
+    BadFrame,
+    Denied,
+    FailureReason,
+    Frame,
+    Operation,
+    Proposal,
+    Reply,
+    Result,
+    Status,
+    decode_frame,
+    decode_reply,
+    encode_reply,
+)
+from shardkv.protocol.lists import LIST, decode_list
+from shardkv.protocol.locks import QUEUE, decode_queue
+from shardkv.protocol.ranges import COUNT, COUNT_USER_KEYS, LIST_LEVEL, LIST_RANGE, decode_range
+from shardkv.protocol.reads import (
+    READ,
+    ReadFailureReason,
+    ReadFrame,
+    ReadRejection,
+    ReadReply,
+    ServedRow,
+    decode_read,
+    decode_read_reply,
+    encode_read_reply,
+)
+from shardkv.protocol.reads import Result as ReadResult
+from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
+from shardkv.types import ABSENT, Answer, Code
+
+T = TypeVar("T")
+
+FRAME_METHODS: Final = frozenset({KV, *LEVELS})
+"""The RPC methods that carry frames of operations."""
+SESSION_LOOKUPS_MAX: Final = 256
+"""Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
+_READS: Final = (HintedOp.GET, HintedOp.PEEK)
+_EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
+_TRANSACTION_NOT_FOUND: Final = Answer(Code.TRANSACTION_NOT_FOUND)
+"""The result of a `Prepare` whose home shard session belongs to another user.
+
+`_EXPIRED` would refer to the session in the participant shard.
+"""
+_NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
+_UNCONFIRMED: Final[ReadResult] = ReadRejection(ReadFailureReason.UNCONFIRMED)
+
+
+class RestrictedCaller:
+    """A restricted user on one connection, with the user's current permissions.
+
+    Args:
+        version: The client's protocol version.
+        on_denied: Called for each operation that is denied.
+    """
+
+    __slots__ = ("_on_denied", "_version", "permissions", "reads", "writes")
+
+    def __init__(
+        self,
+        permissions: KeyPermissions,
+        version: int,
+        on_denied: Callable[[PermissionDenied], None],
+    ) -> None:
+        self.permissions = permissions
+        self.reads, self.writes = (
+            unrestricted_prefixes(permissions.reads),
+            unrestricted_prefixes(permissions.writes),
+        )
+        self._version, self._on_denied = version, on_denied
+
+    def deny(self, error: PermissionDenied) -> Denied:
+        """Report a denied operation and return its result.
+
+        Raises:
+            Refused: The client's protocol version has no per-operation denial.
+        """
+        self._on_denied(error)
+        if self._version < 2:
+            raise to_rpc_refusal(error, self._version) from None
+        return Denied(str(error))
+
+
+class AuthorizingService:
+    """Authorizes the key operations of restricted users. Each node has one instance."""
+
+    def __init__(
+        self, service: StoreService, reads: ReadService, owners: SessionOwners, files: ChunkOwners
+    ) -> None:
+        self._service, self._reads, self._owners, self._files = service, reads, owners, files
+
+    def handler(
+        self, caller: RestrictedCaller, method: str, body: bytes, default: CallHandler
+    ) -> CallHandler:
+        """Return the handler for a call that accesses keys.
+
+        Raises:
+            PermissionDenied: The user lacks a permission.
+            Refused: The request is malformed.
+        """
+        if method in FRAME_METHODS:
+            return partial(self._handle_kv, caller, method)
+        if method == READ:
+            return partial(self._handle_read, caller)
+        _authorize_request(caller.permissions, method, body)
+        return default
+
+    async def _handle_kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
+        try:
+            frame = decode_frame(body, method)
+        except BadFrame as error:
+            handler = partial(self._handle_kv, caller, method)
+            return await serve_valid_part(method, body, str(error), handler)
+        rejected, unchecked, chunks = self._authorize(caller, frame.operations)
+        if chunks:
+            rejected |= await self._authorize_chunks(caller, chunks, ABSENT, FailureReason.BUSY)
+        if not rejected and not unchecked:
+            return await self._service.kv(body, method, frame)
+        operations = [*frame.operations]
+        if unchecked:
+            server = self._service.groups.get(frame.gid)
+            if server is None:
+                return encode_reply(Reply(Status.NO_SUCH_GROUP))
+            if not server.rsm.is_leader:
+                number = server.machine.config_number
+                return encode_reply(Reply(Status.NOT_LEADER, number, server.leader()))
+            server.refresh_config(frame.config_number)
+            rejected |= await self._check_owners(caller, server, unchecked)
+            for at, command in unchecked.items():
+                if isinstance(command, OpenSession):
+                    owned = OpenSessionFor(command.shard, caller.permissions.name)
+                    operations[at] = Proposal(encode(owned), owned)
+        frame = frame._replace(operations=tuple(operations))
+        return await self._run_permitted(method, frame, rejected)
+
+    def _authorize(
+        self, caller: RestrictedCaller, operations: Sequence[Operation]
+    ) -> tuple[dict[int, Result], dict[int, ClientRequest], dict[int, bytes]]:
+        """Authorize operations by their keys. Most operations need no further check.
+
+        Returns:
+            Three mappings by position in the frame: the results of denied operations, the commands
+            that need further lookups, and the keys of the file chunks being read.
+        """
+        rejected: dict[int, Result] = {}
+        chunks: dict[int, bytes] = {}
+        unchecked: dict[int, ClientRequest] = {}
+        reads, writes, user = caller.reads, caller.writes, caller.permissions.name
+        owner = self._owners.cache.get
+        for at, operation in enumerate(operations):
+            if isinstance(operation, Proposal):
+                command = operation.command
+                if (
+                    type(command) is Mutation
+                    and command.key.startswith(writes)
+                    and owner((command.shard, command.session)) == user
+                ):
+                    continue
+            elif operation.key.startswith(reads):
+                continue
+            try:
+                authorize_operation(caller.permissions, operation)
+            except PermissionDenied as error:
+                rejected[at] = caller.deny(error)
+                continue
+            if not isinstance(operation, Proposal):
+                if is_chunk_key(operation.key):
+                    chunks[at] = operation.key
+            elif (
+                isinstance(command, OpenSession)
+                or replaced_record(command)
+                or any(owner(session) != user for session, _ in _sessions_used(command))
+            ):
+                unchecked[at] = command
+        return rejected, unchecked, chunks
+
+    async def _authorize_chunks(
+        self, caller: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, retry: T
+    ) -> dict[int, T | Denied]:
+        """Authorize chunk reads, and return the results of the rejected ones by position.
+
+        Args:
+            absent: The result for a chunk that does not exist.
+            retry: The result that makes the client retry.
+        """
+        rejected: dict[int, T | Denied] = {}
+        for at, file in zip(chunks, await self._files.lookup(chunks.values()), strict=True):
+            if not file:
+                rejected[at] = absent if file == NO_FILE else retry
+            elif not caller.permissions.may_read(file):
+                rejected[at] = caller.deny(denial_error(caller.permissions.name, "read this file"))
+        return rejected
+
+    async def _check_owners(
+        self, caller: RestrictedCaller, server: GroupServer, commands: Mapping[int, ClientRequest]
+    ) -> dict[int, Result]:
+        """Check session and file record ownership, and return the rejections by position."""
+        if server.incoming:
+            await server.incoming.wait([command.shard for command in commands.values()])
+        rejected = {at: _check_shard_served(server, each.shard) for at, each in commands.items()}
+        served = {at: command for at, command in commands.items() if rejected[at] is None}
+        sessions = {used: None for each in served.values() for used, _ in _sessions_used(each)}
+        owners = {session: self._owners.cache.get(session) for session in sessions}
+        unknown = [session for session in sessions if not owners[session]][:SESSION_LOOKUPS_MAX]
+        found = await asyncio.gather(*map(self._owners.lookup, unknown))
+        owners.update(zip(unknown, found, strict=True))
+        for at, command in served.items():
+            rejected[at] = _check_session_owner(caller.permissions.name, command, owners)
+        records = {at: put for at, each in served.items() if (put := replaced_record(each))}
+        if records:
+            try:
+                await server.rsm.read()
+            except RaftError:
+                rejected |= dict.fromkeys(records, FailureReason.NOT_LEADER)
+            for at, put in records.items():
+                rejected[at] = rejected[at] or _check_file_record(caller, server, put)
+        return {at: result for at, result in rejected.items() if result is not None}
+
+    async def _run_permitted(
+        self, method: str, frame: Frame, rejected: Mapping[int, Result]
+    ) -> bytes:
+        """Run the operations without a result in `rejected`, and return the whole frame's reply."""
+        if not rejected:
+            return await self._service.kv(b"", method, frame)
+        positions = [at for at in range(len(frame.operations)) if at not in rejected]
+        operations = [frame.operations[at] for at in positions]
+        traces = [(positions.index(at), span) for at, span in frame.traces if at not in rejected]
+        rest = frame._replace(operations=tuple(operations), traces=tuple(traces))
+        reply = Reply(Status.ANSWERED)
+        if positions:
+            body = await self._service.kv(b"", method, rest)
+            reply = decode_reply(body, _epoch_count(rest.operations))
+            if reply.status is not Status.ANSWERED:
+                return body
+        results = _merge_results(rejected, reply.results)
+        epochs: list[int] = []
+        if frame.marks:
+            remaining_epochs = iter(reply.epochs)
+            for at, operation in enumerate(frame.operations):
+                count = _epoch_count([operation])
+                epochs += [0 if at in rejected else next(remaining_epochs) for _ in range(count)]
+        return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
+
+    async def _handle_read(self, caller: RestrictedCaller, body: bytes) -> bytes:
+        try:
+            frame = decode_read(body)
+        except BadFrame as error:
+            serve = partial(self._handle_read, caller)
+            return await serve_valid_part(READ, body, str(error), serve)
+        rejected: dict[int, ReadResult] = {}
+        own = caller.reads
+        if others := [at for at, (key, _) in enumerate(frame.reads) if not key.startswith(own)]:
+            rejected |= _denied_reads(caller, frame)
+            keys = {at: frame.reads[at].key for at in others if at not in rejected}
+            chunks = {at: key for at, key in keys.items() if is_chunk_key(key)}
+            rejected |= await self._authorize_chunks(caller, chunks, _NO_CHUNK, _UNCONFIRMED)
+        if not rejected:
+            return await self._reads.read_frame(frame)
+        rest = tuple([each for at, each in enumerate(frame.reads) if at not in rejected])
+        reply = ReadReply(Status.ANSWERED)
+        if rest:
+            reply = decode_read_reply(await self._reads.read_frame(frame._replace(reads=rest)))
+        if reply.status is Status.ANSWERED:
+            reply = reply._replace(results=_merge_results(rejected, reply.results))
+        return encode_read_reply(reply)
+
+
+def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: bytes) -> bytes:
+    """Filter a response by permissions that have changed since the call was admitted.
+
+    Raises:
+        PermissionDenied, Refused: No part of the response may be sent.
+    """
+    if (method in FRAME_METHODS or method == READ) and (part := valid_part(method, body)):
+        return part.full_reply(filter_reply(caller, method, part.body, part.partial_reply(answer)))
+    if method in FRAME_METHODS:
+        operations = decode_frame(body, method).operations
+        reply = decode_reply(answer, _epoch_count(operations))
+        results = [*reply.results]
+        for at, operation in enumerate(operations if results else ()):
+            if not isinstance(operation, Proposal) and not _may_read(caller, operation.key):
+                # The client retries immediately and is then denied.
+                results[at] = FailureReason.REPLY_FULL
+        return encode_reply(reply._replace(results=tuple(results)))
+    if method == READ:
+        read = decode_read_reply(answer)
+        rejected = _denied_reads(caller, decode_read(body))
+        filtered = [rejected.get(at, result) for at, result in enumerate(read.results)]
+        return encode_read_reply(read._replace(results=tuple(filtered)))
+    if method not in (HINT, HINT_2) or decode_hinted_request(body, method).op in _READS:
+        _authorize_request(caller.permissions, method, body)
+    return answer
+
+
+def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) -> None:
+    """Raise `PermissionDenied` unless the user may access the request's prefix or key."""
+    if method in (LIST, LIST_EXPORT):
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
+    elif method in (LIST_RANGE, LIST_LEVEL, COUNT, COUNT_USER_KEYS):
+        page = decode_or_refuse(decode_range, body).page
+        require_permission(permissions, needs.LIST, page.prefix)
+    elif method == CHANGE_FEED:
+        request = decode_or_refuse(decode_feed_request, body)
+        needed = needs.READ if request.is_exact else needs.LIST
+        require_permission(permissions, needed, request.prefix)
+    elif method == SCAN:
+        scan = decode_or_refuse(partial(admin.decode, ScanRequest), body)
+        require_permission(permissions, needs.LIST, scan.options.prefix)
+    elif method == HOT:
+        hot = decode_or_refuse(partial(admin.decode, HotRequest), body)
+        if hot.limit:  # Otherwise, the reply names no keys.
+            require_permission(permissions, needs.LIST, hot.prefix)
+    elif method == QUEUE:
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode_queue, body).prefix)
+    elif method in (HINT, HINT_2):
+        decoded = decode_or_refuse(partial(decode_hinted_request, method=method), body)
+        needed = needs.READ if decoded.op in _READS else needs.HINTED_WRITE
+        require_permission(permissions, needed, decoded.key)
+    else:  # an unknown method might access any key
+        raise denial_error(permissions.name, "write every key")
+
+
+def _may_read(caller: RestrictedCaller, key: bytes) -> bool:
+    try:
+        authorize_read(caller.permissions, key)
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _denied_reads(caller: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
+    rejected: dict[int, Denied] = {}
+    for at, (key, _) in enumerate(frame.reads):
+        if not key.startswith(caller.reads):
+            try:
+                authorize_read(caller.permissions, key)
+            except PermissionDenied as error:
+                rejected[at] = caller.deny(error)
+    return rejected
+
+
+def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
+    """Yield each session that a command uses, with the result to return if another user owns it."""
+    if isinstance(command, ForgetOutcomes):
+        yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
+    elif isinstance(command, Finish):
+        yield (command.id.home, command.id.session), _EXPIRED
+    elif not isinstance(command, OpenSession | OpenSessionFor):
+        if command.session:  # a TTL renewal has no session
+            yield (command.shard, command.session), _EXPIRED
+        if isinstance(command, Prepare):
+            yield (command.id.home, command.id.session), _TRANSACTION_NOT_FOUND
+
+
+def _check_session_owner(
+    user: str, command: ClientRequest, owners: Mapping[Session, str | None]
+) -> Result | None:
+    """Return a rejection unless all of the command's sessions belong to `user`, otherwise None."""
+    for session, answer in _sessions_used(command):
+        if owners[session] != user:
+            return FailureReason.BUSY if owners[session] is None else answer
+    return None
+
+
+def _check_shard_served(server: GroupServer, shard: ShardId) -> Result | None:
+    """Return the rejection for a shard that is not served here, without an owner lookup."""
+    machine = server.machine
+    if shard >= machine.nshards:
+        return Answer(Code.BAD_COMMAND)
+    answer = machine.check_ownership(shard)
+    return None if answer is None else machine.with_owner_hint(answer, shard)
+
+
+def _check_file_record(
+    caller: RestrictedCaller, server: GroupServer, put: Mutation
+) -> Result | None:
+    """Return why a file record may not be replaced, or None if the conditional put may proceed.
+
+    The caller must have passed a read barrier.
+    """
+    assert put.if_version, "replacing a record requires if_version"
+    row = server.machine.get(server.replica.store.reader, put.shard, put.key)
+    if isinstance(row, Answer):
+        return server.machine.with_owner_hint(row, put.shard)
+    # Another user's record could reach the requested version before this put is applied.
+    if row.version < put.if_version:
+        return Answer(Code.VERSION_MISMATCH, (row.version,))
+    if not may_write_file(caller.permissions, row.value or b""):
+        return caller.deny(denial_error(caller.permissions.name, "write", put.key))
+    return None
+
+
+def _epoch_count(operations: Sequence[Operation]) -> int:
+    """Return the number of epochs in a reply to these operations, if it carries any."""
+    return len(marked_shards(operations, [ShardId(0)] * len(operations)))
+
+
+def _merge_results(rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
+    """Merge the results in `rejected`, at their positions, with `others`, which fill the gaps."""
+    rest = iter(others)
+    count = len(rejected) + len(others)
+    return tuple([rejected[at] if at in rejected else next(rest) for at in range(count)])

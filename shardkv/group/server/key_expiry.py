@@ -1,0 +1,529 @@
+"""Key expiry on the leader: shard clocks, and proposing the deletion of expired keys.
+
+Keys expire only through the log, as described in `statemachine/ttl.py`. This module decides when
+the leader proposes those commands.
+
+- While any local shard has a clock, a timer checks for due keys four times per second. A group that
+  has never used TTLs has no timer and no added idle cost.
+- The leader proposes `ExpireKeys` for some of the shards with due keys, sized to take a few
+  milliseconds to apply. It then sleeps for as long as applying took. If a million keys expire
+  within a minute, other writes still get half of the CPU time and wait for at most one such entry.
+  With a slow disk, the leader uses fewer and larger entries. That adds little to a latency
+  dominated by the disk, and prevents keys from being created faster than they expire.
+- *Grace period.* No key expires in the first seconds after an election, after a shard arrives, or
+  after the timer fired late. A live client that could not reach the leader can renew its keys
+  during that time.
+- The time of a shard with TTLs is recorded at least once a minute, because the unrecorded time is
+  lost if all replicas of the group restart. It is also recorded just before the shard is frozen for
+  a migration, because the destination knows only the recorded time.
+
+An embedded store needs no grace period, because its clients run in the same process and cannot be
+alive while it is closed. Its entries also record the wall clock, and the time for which the store
+was closed is added when it is reopened. A wall clock that was set back adds nothing.
+
+**Shard clocks** (`ShardClocks`). Node clocks need not be synchronized. Each shard has its own
+clock, in milliseconds, stored in its rows. It may fall behind real time but never runs ahead,
+across any number of leader changes and migrations:
+
+1. *A node measures elapsed time with a `SteadyClock`*, which advances by the time since its last
+   reading, but by at most 0.5 seconds. A clock jump, or a process that was paused for an hour,
+   therefore adds only 0.5 seconds.
+2. *A replica sets an anchor* when it applies a command that records the time, installs the shard or
+   loads its rows. The anchor pairs the shard time in the rows with the current steady clock. The
+   replica does this even if it moves its own reading backward.
+3. *A leader may read the clock* only after its first read barrier, when it has applied every time
+   recorded by earlier leaders. The reading is the anchor's time plus the time measured since. From
+   then on, the leader's own commands do not reset its anchor, because each would set the clock back
+   by its commit latency.
+4. *The leader records the time* with every command that sets or renews a TTL, with every
+   `ExpireKeys`, and periodically.
+
+Invariant: no key expires early. The command that sets a TTL records the time, and every replica
+that applies it anchors at that time or at a later recorded one. The key is deleted either by the
+same leader, whose clock has kept running, or by a later leader, which applied the command before it
+could read the clock. That leader's anchor is at most the recorded time plus the real time elapsed
+since. The full TTL therefore passes between the write and the expiry, up to clock drift. Each clock
+jump shortens it by at most 0.5 seconds.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from raft.errors import NotLeader, RaftError
+from raft.host.background import start_background_task
+from raft.host.replica import Replica
+from raft.ports import Reader
+from raft.types import Term
+from shardctrler.types import ShardId
+from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.ttl import NEVER, TtlEntry
+from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
+from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
+from shardkv.protocol.ttl_codec import shards_needing_clock
+from shardkv.types import Answer, Code
+
+TICK_SECONDS: Final = 0.25
+"""Interval at which the steady clock is read while any shard has a clock."""
+STEP_SECONDS_MAX: Final = 0.5
+"""Maximum advance of the steady clock per reading."""
+
+
+class SteadyClock:
+    """Measures elapsed time from a node clock that may jump.
+
+    Args:
+        now: Returns the node's clock in seconds.
+    """
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._last_reading = now()
+        self._measured = 0.0
+
+    def read(self) -> float:
+        """Return the seconds since creation. Call it every `TICK_SECONDS`, or it falls behind."""
+        now = self._now()
+        self._measured += min(max(now - self._last_reading, 0.0), STEP_SECONDS_MAX)
+        self._last_reading = now
+        return self._measured
+
+
+class _Anchor(NamedTuple):
+    time: int  # shard time in ms
+    steady: float
+
+
+class ShardClocks:
+    """One replica's anchors for the clocks of its group's shards."""
+
+    def __init__(self, steady: SteadyClock) -> None:
+        self._steady = steady
+        self._anchors: dict[ShardId, _Anchor] = {}
+        self._leader_anchors: dict[ShardId, _Anchor] | None = None  # None on a follower
+
+    def __bool__(self) -> bool:
+        """Return whether any shard has a clock."""
+        return bool(self._anchors)
+
+    @property
+    def shards(self) -> Iterable[ShardId]:
+        """The shards that have a clock."""
+        return self._anchors
+
+    @property
+    def can_advance_time(self) -> bool:
+        """Whether this replica is the leader and has passed its first read barrier."""
+        return self._leader_anchors is not None
+
+    def anchor_recorded(self, times: Mapping[ShardId, int]) -> None:
+        """Anchor the clocks at the times recorded by newly applied commands."""
+        steady = self._steady.read()
+        for shard, time in times.items():
+            self._anchors[shard] = _Anchor(time, steady)
+
+    def anchor_loaded(self, times: Mapping[ShardId, int]) -> None:
+        """Anchor the clocks of shards that were just installed or loaded."""
+        self.anchor_recorded(times)
+        if self._leader_anchors is not None:
+            self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
+
+    def become_leader(self) -> None:
+        """Allow clock readings, now that this leader has passed its first read barrier."""
+        self._leader_anchors = dict(self._anchors)
+
+    def become_follower(self) -> None:
+        """Disallow clock readings, because this replica is no longer the confirmed leader."""
+        self._leader_anchors = None
+
+    def read(self, shard: ShardId, time: int = 0) -> int | None:
+        """Return a shard's current time in milliseconds, or None if this replica may not read it.
+
+        Args:
+            time: The time in the shard's rows, at which the clock starts if it has no anchor yet.
+        """
+        if self._leader_anchors is None:
+            return None
+        steady = self._steady.read()
+        anchor = self._leader_anchors.get(shard)
+        if anchor is None:
+            anchor = self._leader_anchors[shard] = _Anchor(time, steady)
+        return anchor.time + int((steady - anchor.steady) * 1000)
+
+
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
+log = logging.getLogger("shardkv.keeper")
+
+GRACE_SECONDS: Final = 5.0
+RECORD_TIME_SECONDS: Final = 60.0
+ELECTION_POLL_SECONDS: Final = 0.005
+ENTRY_SHARDS_MAX: Final = 8
+"""Maximum shards per expiry entry. Using several keeps one backlog from delaying the others."""
+SHARD_KEYS_MIN: Final = 32
+"""Minimum number of keys per shard in an expiry entry.
+
+A smaller entry covers fewer shards, because each shard costs a range scan however few keys are due.
+"""
+APPLY_TARGET_SECONDS: Final = 0.01
+"""Target time for applying one expiry entry, during which other writes wait.
+
+If an entry takes longer, because the machine is slow or busy, the next has half as many keys.
+"""
+APPLY_TARGET_SHARE: Final = 0.25
+"""The target is raised to this fraction of an entry's total latency if that is higher."""
+APPLY_TARGET_SECONDS_MAX: Final = 0.05
+KEYS_MIN: Final = 64
+KEYS_MAX: Final = 2_048
+
+
+class TtlElapsed(NamedTuple):
+    """A key's TTL and its elapsed part, in milliseconds of the shard's clock."""
+
+    ttl: int
+    ms: int
+    """The time since the TTL started."""
+
+
+class KeyExpirer:
+    """Maintains the shard clocks of one replica, and expires keys while it is the leader.
+
+    Args:
+        now: Returns the node's clock in seconds, which may jump. Defaults to the event loop's
+            clock.
+        wall: Returns the wall clock in milliseconds for an embedded store. None for a cluster node.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        rsm: GroupStateMachine,
+        machine: StoreMachine,
+        now: Callable[[], float] | None = None,
+        wall: Callable[[], int] | None = None,
+    ) -> None:
+        self._replica = replica
+        self._rsm = rsm
+        self._machine = machine
+        self._loop = asyncio.get_running_loop()
+        self._now = now = now or self._loop.time
+        self._wall = wall
+        self._steady = SteadyClock(now)
+        self._clocks = ShardClocks(self._steady)
+        self._term = Term(0)  # the term in which this replica may read the clocks
+        # When the grace period ends on the steady clock: for all shards, and for each new arrival.
+        self._grace_until = 0.0
+        self._shard_grace_until: dict[ShardId, float] = {}
+        self._recorded_at = 0.0  # when the time of all shards was last recorded
+        self._ticked_at = now()
+        self._timer: asyncio.TimerHandle | None = None
+        self._expiry_task: asyncio.Task[None] | None = None
+        self._start_task: asyncio.Task[None] | None = None
+        self._batch_keys = KEYS_MIN  # number of keys for the next expiry entry
+        self.update_anchors()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in (self._expiry_task, self._start_task):
+            if task is not None:
+                task.cancel()
+
+    # Times recorded in the log
+
+    def update_anchors(self) -> None:
+        """Update the anchors after shard times were applied or loaded."""
+        machine = self._machine
+        loaded, machine.clocks_loaded = machine.clocks_loaded, {}
+        recorded, machine.clocks_set = machine.clocks_set, {}
+        if loaded:
+            self._clocks.anchor_loaded(self._stored_times(loaded))
+            if self._wall is None:
+                until = self._steady.read() + GRACE_SECONDS
+                self._shard_grace_until.update(dict.fromkeys(loaded, until))
+        if recorded:
+            self._clocks.anchor_recorded(self._stored_times(recorded))
+        if self._clocks and self._timer is None:
+            self._ticked_at = self._now()
+            self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
+
+    def _stored_times(self, shards: Iterable[ShardId]) -> Mapping[ShardId, int]:
+        """Return the shard times stored in the rows.
+
+        An embedded store adds the wall time since they were recorded, which includes any time for
+        which it was closed.
+        """
+        times = {}
+        for shard in shards:
+            ttls = self._machine.ttl_table(shard)
+            if ttls is not None and ttls.has_clock:
+                elapsed = self._wall() - ttls.wall if self._wall is not None and ttls.wall else 0
+                # Subtract 1 ms, because both wall clock readings are rounded.
+                times[shard] = ttls.time + max(elapsed - 1, 0)
+        return times
+
+    # Reading the clocks as the leader
+
+    @property
+    def _can_advance_time(self) -> bool:
+        return (
+            self._clocks.can_advance_time
+            and self._rsm.is_leader
+            and self._term == self._replica.core.term
+        )
+
+    async def wait_ready(self) -> None:
+        """Wait until this replica may read the shard clocks.
+
+        Raises:
+            RaftError: This replica is not the leader, or cannot confirm that it is.
+        """
+        while not self._can_advance_time:
+            if not self._rsm.is_leader:
+                raise NotLeader(self._replica.leader)
+            await asyncio.shield(self._ensure_start_task())
+            if not self._can_advance_time:
+                raise NotLeader(self._replica.leader)
+
+    def _ensure_start_task(self) -> "asyncio.Task[None]":
+        if self._start_task is None or self._start_task.done():
+            self._start_task = start_background_task(
+                self._start_clocks(),
+                "failed to start the shard clocks, so TTLs can neither be set nor expire",
+            )
+        return self._start_task
+
+    async def _start_clocks(self) -> None:
+        """Enable clock readings if a read barrier completes within the current term."""
+        self._clocks.become_follower()
+        term = self._replica.core.term
+        try:
+            await self._rsm.read()
+        except RaftError as error:
+            log.debug("group %d: cannot start the shard clocks yet: %s", self._machine.gid, error)
+            return
+        if self._rsm.is_leader and self._replica.core.term == term:
+            if self._clocks:  # otherwise there is nothing to renew
+                self._start_grace_period()
+            self._clocks.become_leader()
+            self._term = term
+
+    def _start_grace_period(self) -> None:
+        if self._wall is None:
+            self._grace_until = self._steady.read() + GRACE_SECONDS
+
+    def _is_grace_over(self, shard: ShardId) -> bool:
+        """Return whether the shard's grace period is over, so that its keys may expire."""
+        now = self._steady.read()
+        if now < self._grace_until:
+            return False
+        until = self._shard_grace_until.get(shard)
+        if until is None:
+            return True
+        if now < until:
+            return False
+        del self._shard_grace_until[shard]
+        return True
+
+    def time(self, shard: ShardId) -> int:
+        """Return a shard's time. Call it right after `wait_ready`, with no await in between."""
+        ttls = self._machine.ttl_table(shard)
+        time = self._clocks.read(shard, 0 if ttls is None else ttls.time)
+        assert time is not None, "only a ready leader can read a shard clock"
+        return time
+
+    def _cutoff(self, shard: ShardId) -> int:
+        """Return the latest deadline that has certainly passed, which is `time` minus 1 ms.
+
+        Both the current time and the start of a TTL are rounded down, and a key must not expire
+        even a fraction of a millisecond early.
+        """
+        return max(self.time(shard) - 1, 0)
+
+    def add_timestamps(self, proposal: Proposal) -> Command:
+        """Wrap a command in `WithShardTimes` if it sets a TTL. Requires `wait_ready`."""
+        command = proposal.command
+        if isinstance(command, Finish):
+            shards = [command.shard] if self._machine.starts_ttls(command) else []
+        else:
+            nshards = self._machine.nshards
+            shards = [shard for shard in shards_needing_clock(command) if shard < nshards]
+        if not shards:
+            return command
+        times = tuple([(shard, self.time(shard)) for shard in shards])
+        return WithShardTimes(times, self._wall_ms(), proposal.data)
+
+    # TTL queries
+
+    async def expire_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
+        """Expire the given keys if they are due, so that a TTL query never sees an overdue key.
+
+        The deletion still goes through the log, so all clients observe the same state.
+        """
+        due: dict[ShardId, list[bytes]] = {}
+        if not self._can_advance_time:
+            return
+        for shard, key in keys:
+            found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
+            entry = None if isinstance(found, Answer) else found[1]
+            is_due = entry is not None and entry.due <= self._cutoff(shard)
+            if is_due and self._is_grace_over(shard):
+                due.setdefault(shard, []).append(key)
+        while due and self._can_advance_time:
+            batch = {shard: keys[:RENEW_KEYS_MAX] for shard, keys in due.items()}
+            await self._propose_expire(batch, 0)
+            due = {shard: rest for shard, keys in due.items() if (rest := keys[RENEW_KEYS_MAX:])}
+
+    def remaining_ttl(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
+        """Return a key's remaining TTL from the applied state, or a rejection."""
+        found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
+        if isinstance(found, Answer):
+            return found
+        row, entry = found
+        ttls = self._machine.ttl_table(shard)
+        assert ttls is not None, "the shard is served here"
+        left_ms = None if entry is None else self._remaining_ms(shard, entry)
+        return TtlResult(row.version, left_ms, ttls.next_check != NEVER)
+
+    def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> TtlRow | Answer:
+        """Like `remaining_ttl`, but also return the key's value."""
+        ttls = self._machine.ttl_table(shard)
+        # Every TTL entry has an index row, and `next_check` is never later than the earliest one.
+        if ttls is not None and ttls.next_check == NEVER:
+            plain = self._machine.get(rows, shard, key)
+            return plain if isinstance(plain, Answer) else _new(TtlRow, (*plain, None))
+        found = self._machine.row_with_ttl(rows, shard, key)
+        if isinstance(found, Answer):
+            return found
+        row, entry = found
+        left_ms = None if entry is None else self._remaining_ms(shard, entry)
+        return _new(TtlRow, (*row, left_ms))
+
+    def _remaining_ms(self, shard: ShardId, entry: TtlEntry) -> int:
+        """Return the remaining TTL. It is 0 for every key that `expire_if_due` would expire."""
+        ttls = self._machine.ttl_table(shard)
+        assert ttls is not None, "the shard is served here"
+        now = self._cutoff(shard) if self._can_advance_time else ttls.time
+        return min(max(entry.due - now, 0), entry.ttl)
+
+    def elapsed_ttl(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
+        """Return how much of a key's TTL has elapsed, according to the applied state.
+
+        The value is based on the shard's clock, so a new leader continues from it. Return None if
+        the key has no TTL, is absent or is not served here.
+        """
+        found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
+        entry = None if isinstance(found, Answer) else found[1]
+        if entry is None:
+            return None
+        return TtlElapsed(entry.ttl, entry.ttl - self._remaining_ms(shard, entry))
+
+    def _wall_ms(self) -> int:
+        return 0 if self._wall is None else max(self._wall(), 0)
+
+    # Background expiry
+
+    def _tick(self) -> None:
+        self._timer = None
+        if not self._clocks or self._rsm.stop_reason is not None:
+            return
+        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
+        steady, now = self._steady.read(), self._now()
+        if not 0 <= now - self._ticked_at <= TICK_SECONDS + STEP_SECONDS_MAX:
+            self._start_grace_period()
+        self._ticked_at = now
+        if not self._rsm.is_leader:
+            return
+        if not self._can_advance_time:
+            self._ensure_start_task()
+        elif self._expiry_task is None or self._expiry_task.done():
+            if self._due_shards():
+                self._expiry_task = start_background_task(
+                    self._expire_due(), "failed to delete expired keys"
+                )
+            elif steady - self._recorded_at >= RECORD_TIME_SECONDS:
+                self._recorded_at = steady
+                self._expiry_task = start_background_task(
+                    self.record_time(), "failed to record the shard clocks in the log"
+                )
+
+    def _due_shards(self) -> list[ShardId]:
+        """Return the shards that have keys to check, most overdue first."""
+        overdue = []
+        for shard in self._clocks.shards:
+            ttls = self._machine.ttl_table(shard)
+            if ttls is not None and ttls.next_check != NEVER:
+                overdue_ms = self._cutoff(shard) - ttls.next_check
+                if overdue_ms >= 0 and self._is_grace_over(shard):
+                    overdue.append((-overdue_ms, shard))
+        return [shard for _, shard in sorted(overdue)[:ENTRY_SHARDS_MAX]]
+
+    async def _expire_due(self) -> None:
+        while self._can_advance_time and (
+            shards := self._due_shards()[: self._batch_keys // SHARD_KEYS_MIN]
+        ):
+            spent_before, started = self._rsm.expiry_seconds, self._loop.time()
+            self._rsm.measures_expiry = True
+            try:
+                done = await self._propose_expire(
+                    dict.fromkeys(shards, ()), max(self._batch_keys // len(shards), 1)
+                )
+            finally:
+                self._rsm.measures_expiry = False
+            if not done:
+                return  # retry at the next timer tick
+            took = self._rsm.expiry_seconds - spent_before
+            share = (self._loop.time() - started) * APPLY_TARGET_SHARE
+            target = min(max(share, APPLY_TARGET_SECONDS), APPLY_TARGET_SECONDS_MAX)
+            if took > target:
+                self._batch_keys = max(self._batch_keys // 2, KEYS_MIN)
+            elif took < target / 2:
+                self._batch_keys = min(self._batch_keys * 2, KEYS_MAX)
+            await asyncio.sleep(took)
+
+    async def record_time(self, only: ShardId | None = None) -> None:
+        """Record the current time of every shard that has keys with a TTL, or only of one."""
+        shards = [
+            shard
+            for shard in (self._clocks.shards if only is None else (only,))
+            if (ttls := self._machine.ttl_table(shard)) is not None and ttls.next_check != NEVER
+        ]
+        if shards and self._can_advance_time:
+            await self._propose_expire(dict.fromkeys(shards, ()), 0)
+
+    async def expire_all_due(self, seconds: float) -> None:
+        """Expire due keys for at most `seconds`. An embedded store calls this while opening."""
+        started = self._loop.time()
+        while not self._can_advance_time and self._loop.time() - started < seconds:
+            try:
+                await self.wait_ready()
+            except RaftError:  # the only voter is about to be elected
+                await asyncio.sleep(ELECTION_POLL_SECONDS)
+        while (
+            self._can_advance_time
+            and self._loop.time() - started < seconds
+            and (shards := self._due_shards())
+        ):
+            limit = max(EXPIRE_KEYS_MAX // len(shards), 1)
+            if not await self._propose_expire(dict.fromkeys(shards, ()), limit):
+                return
+
+    async def _propose_expire(self, shards: Mapping[ShardId, Sequence[bytes]], limit: int) -> bool:
+        wall = self._wall_ms()
+        commands = [
+            ExpireKeys(
+                shard, self._cutoff(shard), wall, min(limit - at, EXPIRE_KEYS_MAX), tuple(keys)
+            )
+            for shard, keys in shards.items()
+            for at in range(0, max(limit, 1), EXPIRE_KEYS_MAX)
+        ]
+        outcomes = await self._rsm.submit_frame([encode(each) for each in commands], commands)
+        done = True
+        for outcome in outcomes:
+            if not isinstance(outcome, Answer) or outcome.code is not Code.OK:
+                log.debug("group %d: key expiry postponed: %s", self._machine.gid, outcome)
+                done = False
+        return done

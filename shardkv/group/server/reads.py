@@ -1,0 +1,349 @@
+"""Reads and listings served by any replica, leader or follower.
+
+Each consistency level is guaranteed as follows:
+
+- *Linearizable*: the replica waits for a read barrier (ReadIndex), which concurrent requests share.
+  After it, the applied state contains every write that was acknowledged before any of those
+  requests arrived (`raft/core/reads.py`).
+- *Stale*: by this replica's own clock, the applied state was up to date at most `age_ms_max` before
+  the row is read (`raft/host/staleness.py`), and hence at most that long before the request
+  arrived. If the state is older, the replica waits for a barrier instead, and rejects the read if
+  no leader confirms one.
+- *Session*: the shard's applied state covers the request's causal token.
+
+These conditions and the shard's phase (`StoreMachine.get`) are checked in the event loop iteration
+that reads the row. A shard that has migrated away in the meantime is therefore rejected, whatever
+the replica waited for (S1).
+
+`serve_list` builds a page of keys from the shards that the replica has. Pages are defined in
+`shardkv/protocol/lists.py`.
+"""
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from itertools import accumulate, repeat
+from math import ceil, isfinite
+from operator import itemgetter
+from typing import Final, Protocol
+
+from raft.disk.range_heads import Range, heads
+from raft.errors import RaftError
+from raft.ports import Reader
+from shardctrler.types import ShardId
+from shardkv.group.server.group import REPLY_BYTES_MAX, GroupServer
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, row_versions
+from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
+from shardkv.limits import MIB, PAGE_BYTES_MAX
+from shardkv.protocol.causal_tokens import ShardPosition
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import (
+    LIST_ROWS_MAX,
+    ROW_OVERHEAD_BYTES,
+    ListEntry,
+    ListFrame,
+    ListReply,
+    ShardPage,
+    named_tuples,
+)
+from shardkv.protocol.reads import (
+    UNKNOWN_AGE_MS,
+    ReadFailureReason,
+    ReadFrame,
+    ReadRejection,
+    ReadReply,
+    Result,
+    ServedRow,
+)
+from shardkv.types import LOCKED, Answer
+
+BARRIER_SECONDS: Final = 1.5
+"""How long a replica waits for a barrier. The clerk tries another replica soon afterward."""
+
+
+# Reads of single keys
+
+
+class ReplicaReads:
+    """Serves reads from one replica of a group, whether or not it is the leader."""
+
+    def __init__(self, server: GroupServer) -> None:
+        self._server = server
+
+    @property
+    def age_ms(self) -> int:
+        """An upper bound on the applied state's staleness, rounded up so that 0 means current."""
+        age = self._server.replica.age
+        return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
+
+    async def wait_until_readable(
+        self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, ShardPosition]]
+    ) -> ReadRejection | None:
+        """Wait until this replica may serve a read and return None, or return a rejection.
+
+        A result of None is valid only until the caller's next `await`.
+        """
+        rsm = self._server.rsm
+        if rsm.stop_reason is not None:
+            return ReadRejection(ReadFailureReason.UNCONFIRMED)
+        if stale and self.age_ms <= age_ms_max and self._covers_all(marks):
+            return None
+        try:
+            async with asyncio.timeout(BARRIER_SECONDS):
+                await rsm.read()
+        except (RaftError, TimeoutError):  # no leader confirmed a read index
+            return self._check_without_barrier(stale, age_ms_max)
+        # A read whose causal token is still not covered is rejected individually later.
+        return None
+
+    def _check_without_barrier(self, stale: bool, age_ms_max: int) -> ReadRejection | None:
+        # A stopped replica may have applied only part of an entry.
+        if self._server.rsm.stop_reason is not None:
+            return ReadRejection(ReadFailureReason.UNCONFIRMED)
+        if not stale:
+            return ReadRejection(ReadFailureReason.UNCONFIRMED, self.age_ms)
+        return (
+            ReadRejection(ReadFailureReason.TOO_OLD, self.age_ms)
+            if self.age_ms > age_ms_max
+            else None
+        )
+
+    def covers(self, shard: ShardId, mark: ShardPosition) -> bool:
+        """Return whether the shard's applied state is at or beyond the causal token `mark`."""
+        epoch = self._server.machine.epoch(shard)
+        return mark.is_covered_by(epoch, self._server.replica.applied)
+
+    def _covers_all(self, marks: Sequence[tuple[ShardId, ShardPosition]]) -> bool:
+        return all(self.covers(shard, mark) for shard, mark in marks)
+
+    async def serve(self, frame: ReadFrame) -> ReadReply:
+        """Serve a frame of reads."""
+        server = self._server
+        server.refresh_config(frame.config_number)
+        routing = server.routing
+        shards = [routing(read.key) for read in frame.reads]
+        if server.incoming:
+            await server.incoming.wait(shards)
+        marks = [
+            (shard, read.mark)
+            for shard, read in zip(shards, frame.reads, strict=True)
+            if read.mark.epoch
+        ]
+        refusal = await self.wait_until_readable(frame.stale, frame.age_ms_max, marks)
+        machine, applied = server.machine, server.replica.applied
+        if refusal is not None:
+            results: list[Result] = [refusal] * len(shards)
+            return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
+        results = []
+        rows, bytes_left = server.replica.store.reader, REPLY_BYTES_MAX
+        for shard, (key, mark) in zip(shards, frame.reads, strict=True):
+            if bytes_left <= 0:
+                results.append(ReadRejection(ReadFailureReason.REPLY_FULL))
+                continue
+            found = machine.get(rows, shard, key)
+            if isinstance(found, Answer):
+                results.append(machine.with_owner_hint(found, shard))
+            elif mark.epoch and not self.covers(shard, mark):
+                results.append(ReadRejection(ReadFailureReason.BEHIND, self.age_ms))
+            else:
+                bytes_left -= 0 if found.value is None else len(found.value)
+                results.append(ServedRow(found, machine.epoch(shard)))
+        return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
+
+
+SCAN_BYTES_MAX: Final = 4 * MIB
+"""Maximum number of bytes scanned for one response."""
+_SPARE_ROWS: Final = 1
+"""Rows read at first from each shard beyond its even share of a page."""
+_KEY: Final = itemgetter(0)
+_REPLY_FULL: Final = ReadRejection(ReadFailureReason.REPLY_FULL)
+
+
+# Listings
+
+
+class Merge(Protocol):
+    """Merges the spans of several shards into one page. See `SmallestKeys`."""
+
+    def has_more(self, at: int) -> bool | None: ...
+
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]: ...
+
+
+async def serve_list(server: GroupServer, frame: ListFrame) -> ListReply:
+    """Return the requested page of keys from this replica."""
+    if (rejection := await wait_until_listable(server, frame)) is not None:
+        return rejection
+    shards = [start.shard for start in frame.cursors]
+    found = server.machine.spans(shards, [start.after for start in frame.cursors], frame.prefix)
+    return read_page(server, frame, found, SmallestKeys)
+
+
+async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListReply | None:
+    """Wait until this replica may read the shards and return None, or return a rejection.
+
+    A result of None is valid only until the caller's next `await`.
+    """
+    server.refresh_config(frame.config_number)
+    machine = server.machine
+    starts = [start for start in frame.cursors if start.shard < machine.nshards]
+    if len(starts) < len(frame.cursors):
+        raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
+    if server.incoming:
+        await server.incoming.wait([start.shard for start in starts])
+    marks = [(start.shard, start.mark) for start in starts if start.mark.epoch]
+    refusal = await ReplicaReads(server).wait_until_readable(frame.stale, frame.age_ms_max, marks)
+    if refusal is None:
+        return None
+    applied = server.replica.applied
+    return ListReply(Status.ANSWERED, machine.config_number, applied, (refusal,) * len(starts))
+
+
+def served_spans(
+    server: GroupServer, frame: ListFrame, found: Sequence[Range | Answer]
+) -> tuple[list[ShardPage | Answer | ReadRejection], list[Range], list[int]]:
+    """Separate the shards that may be read from those that are rejected.
+
+    Returns:
+        A part for each shard, the spans that may be read, and the position of each span among the
+        parts. The part of such a span is REPLY_FULL until the caller replaces it.
+    """
+    machine, reads = server.machine, ReplicaReads(server)
+    parts: list[ShardPage | Answer | ReadRejection] = []
+    spans: list[Range] = []
+    positions: list[int] = []
+    for (shard, _, mark), span in zip(frame.cursors, found, strict=True):
+        part: ShardPage | Answer | ReadRejection = _REPLY_FULL
+        # Check ownership first, because a shard that is not served covers no token either.
+        if isinstance(span, Answer):
+            part = machine.with_owner_hint(span, shard)
+        elif mark.epoch and not reads.covers(shard, mark):
+            part = ReadRejection(ReadFailureReason.BEHIND, reads.age_ms)
+        else:
+            positions.append(len(parts))
+            spans.append(span)
+        parts.append(part)
+    return parts, spans, positions
+
+
+def read_page(
+    server: GroupServer,
+    frame: ListFrame,
+    found: Sequence[Range | Answer],
+    merge: Callable[[Reader, Sequence[Range], int, int], Merge],
+    *,
+    reverse: bool = False,
+) -> ListReply:
+    """Return a page of the spans in `found`, without yielding to the event loop."""
+    machine = server.machine
+    shards = [start.shard for start in frame.cursors]
+    parts, spans, positions = served_spans(server, frame, found)
+    rows_max, bytes_max = min(frame.rows_max, LIST_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
+    reader = server.replica.store.reader
+    while True:
+        # The value of a write-locked key is undecided, so the page ends before that key.
+        locked = machine.first_locked([shards[at] for at in positions], spans, reverse=reverse)
+        end = None if locked is None else locked[0]
+        merger = merge(reader, _truncate_spans(spans, end, reverse), rows_max, DATA_KEY_BYTES)
+        rows = merger.take_page(rows_max, bytes_max, frame.values)
+        if rows or locked is None:
+            break
+        parts[positions[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
+        del positions[locked[1]], spans[locked[1]]
+    pages_by_state: dict[tuple[int, bool], ShardPage] = {}
+    for at, position in enumerate(positions):
+        if (more := merger.has_more(at)) is not None:
+            page_state = machine.epoch(shards[position]), more or end is not None
+            if page_state not in pages_by_state:
+                pages_by_state[page_state] = ShardPage(*page_state)
+            parts[position] = pages_by_state[page_state]
+    return ListReply(
+        Status.ANSWERED, machine.config_number, server.replica.applied, tuple(parts), rows
+    )
+
+
+def _truncate_spans(spans: Sequence[Range], end: bytes | None, reverse: bool) -> Sequence[Range]:
+    """Truncate the spans so that they exclude `end` and the keys that are listed after it."""
+    if end is None:
+        return spans
+    if reverse:
+        return [(min(hi, max(lo, lo[:DATA_KEY_BYTES] + end + b"\0")), hi) for lo, hi in spans]
+    return [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + end))) for lo, hi in spans]
+
+
+class SmallestKeys:
+    """Returns the smallest keys of several spans in order.
+
+    It reads a few rows of every span up front, and reads more only from the spans that may
+    contribute more. Create and use it within one event loop iteration, so that it sees a single
+    state.
+
+    Args:
+        spans: Ranges of row keys, one for each shard.
+        skip: The number of bytes that precede the client's key in a row key.
+    """
+
+    def __init__(self, reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> None:
+        self._reader = reader
+        self._spans = spans
+        self._skip = skip
+        self._bytes_left = SCAN_BYTES_MAX  # remaining scan budget in bytes
+        self._rows: list[tuple[bytes, bytes]] = []  # all rows read so far
+        self._last: dict[int, bytes] = {}  # the last key read from each span that has rows
+        self._unfinished: set[int] = set()  # the spans that were read, but not to their end
+        self._through = b""  # the last key of the page
+        rows_per_span = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
+        self._spans_read = self._read(range(len(spans)), spans, rows_per_span)
+
+    def has_more(self, at: int) -> bool | None:
+        """Return whether a span may have more rows, or None if it was not read at all."""
+        if at >= self._spans_read:
+            return None
+        return at in self._last and (at in self._unfinished or self._last[at] > self._through)
+
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
+        """Return the smallest rows that fit, and at least one if any exists. Call only once."""
+        rows, last, rows_per_span = self._rows, self._last, 1
+        while True:
+            rows.sort(key=_KEY)
+            count = min(len(rows), rows_max)
+            bytes_read = SCAN_BYTES_MAX - self._bytes_left + sum(map(len, map(_KEY, rows)))
+            if bytes_read + count * ROW_OVERHEAD_BYTES > bytes_max:  # Otherwise all rows fit.
+                sizes = [
+                    len(key) + ROW_OVERHEAD_BYTES + (len(row) - VERSION_BYTES if values else 0)
+                    for key, row in rows[:count]
+                ]
+                count = max(1, bisect_right(list(accumulate(sizes)), bytes_max))
+            # A full page can be changed only by unread rows that precede the first row left out.
+            behind = [
+                at for at in self._unfinished if count >= len(rows) or last[at] < rows[count][0]
+            ]
+            if not behind:
+                break
+            if self._bytes_left <= 0:  # The page must end before the first unread row.
+                count = min(count, bisect_right(rows, min(last[at] for at in behind), key=_KEY))
+                break
+            spans = [(self._spans[at], last[at] + b"\0") for at in behind]
+            rows_per_span = min(4 * rows_per_span, rows_max)
+            self._read(
+                behind, [(lo[: self._skip] + key, hi) for (lo, hi), key in spans], rows_per_span
+            )
+        del rows[count:]
+        self._through = rows[-1][0] if rows else b""
+        found = [row[VERSION_BYTES:] for _, row in rows] if values else repeat(None)
+        return named_tuples(
+            ListEntry, zip(map(_KEY, rows), row_versions(rows), found, strict=False)
+        )
+
+    def _read(self, positions: Sequence[int], ranges: Sequence[Range], rows_max: int) -> int:
+        """Read a range of each of these spans. Return how many fitted in the scan budget."""
+        found = heads(self._reader, ranges, rows_max, self._bytes_left, self._skip)
+        self._unfinished.difference_update(positions[: len(found)])
+        for at, (rows, is_complete, size) in zip(positions, found, strict=False):
+            if rows:
+                self._rows += rows
+                self._last[at] = rows[-1][0]
+                self._bytes_left -= size
+                if not is_complete:
+                    self._unfinished.add(at)
+        return len(found)

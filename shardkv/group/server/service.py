@@ -1,0 +1,224 @@
+"""RPC handlers of the key/value store, for all groups that have a replica on a node."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from raft.types import GroupId
+from shardkv.group.server.cluster_level import handle_format_query
+from shardkv.group.server.config_feed import CONFIGS_MAX
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.invalid_operations import serve_valid_part
+from shardkv.group.server.node_services import NodeServices
+from shardkv.group.server.traffic_sampler import TrafficSampler
+from shardkv.group.server.transfer_throttle import TransferThrottle
+from shardkv.limits import NODE_OPERATIONS_MAX
+from shardkv.protocol import migration
+from shardkv.protocol.admin import BadAdmin
+from shardkv.protocol.feature_levels import FORMAT_QUERY
+from shardkv.protocol.kv import (
+    KV,
+    KV_2,
+    KV_3,
+    KV_4,
+    KV_6,
+    LEVEL_TOO_LOW,
+    LEVELS,
+    BadFrame,
+    FailureReason,
+    Frame,
+    Get,
+    Proposal,
+    Reply,
+    Status,
+    decode_frame,
+    encode_reply,
+)
+from shardkv.types import Code
+
+T = TypeVar("T")
+
+_FEATURE_NAMES: Final = {
+    KV_2: "transactions",
+    KV_3: "TTLs, locks and cross-group transactions",
+    KV_4: "writes that keep a key's TTL and sub-second TTLs",
+    KV_6: "large transactions",
+}
+INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
+
+
+class StoreService:
+    """Routes each RPC to the local replica of its group.
+
+    Args:
+        services: The node's services. If None, the defaults are used.
+        operations_max: The maximum number of client operations in flight on this node. A frame that
+            would exceed it is rejected as a whole, except for commands that release locks.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        services: NodeServices | None = None,
+        *,
+        operations_max: int = NODE_OPERATIONS_MAX,
+    ) -> None:
+        services = services or NodeServices()
+        self.groups: dict[GroupId, GroupServer] = {}
+        self.operations = 0  # in flight
+        self.sent_shard_bytes = 0
+        """Bytes of outgoing shards sent to other groups since startup."""
+        self.sent_bytes_by_config: dict[int, int] = {}
+        """The same bytes by configuration number, for the most recent migrations."""
+        self.metrics = services.metrics
+        self.sampler = TrafficSampler(self.metrics.clock)
+        self.throttle = TransferThrottle(self._client_operations, self.metrics.clock)
+        self._tracing = services.tracing
+        self._operations_max = operations_max
+        transport.serve(KV, self.kv)
+        for method in LEVELS:
+            transport.serve(method, partial(self.kv, method=method))
+        transport.serve(FORMAT_QUERY, handle_format_query)
+        transport.serve(migration.PULL, self.pull)
+        transport.serve(migration.TAKEOVER, self.report_takeover)
+
+    def _client_operations(self) -> int:
+        """Return the number of client operations that this node has served or replicated."""
+        replicated = sum([server.machine.client_writes for server in self.groups.values()])
+        return sum(self.metrics.operations) + replicated
+
+    def has_capacity(self, operations: int) -> bool:
+        """Return whether this many more client operations fit within the in-flight limit."""
+        return self.operations + operations <= self._operations_max
+
+    async def kv(self, body: bytes, method: str = KV, frame: Frame | None = None) -> bytes:
+        """Handle a client's frame of operations.
+
+        Args:
+            frame: If given, it is run instead of the frame in `body` (`authorization.py`).
+        """
+        if frame is None:
+            try:
+                frame = decode_frame(body, method)
+            except BadFrame as error:
+                invalid = str(error)
+        if frame is None:
+            return await serve_valid_part(method, body, invalid, partial(self.kv, method=method))
+        return encode_reply(await self.handle_frame(frame, method))
+
+    async def handle_frame(self, frame: Frame, method: str = KV) -> Reply:
+        """Admit a decoded frame, have its group run it, and count its operations."""
+        server = self.groups.get(frame.gid)
+        if server is None:
+            return Reply(Status.NO_SUCH_GROUP)
+        if method in LEVELS and _has_writes(frame):
+            await self._require_feature_level(server, frame, method)
+        size = len(frame.operations)
+        is_full = not self.has_capacity(size)
+        if is_full and not frame.is_urgent:
+            self.metrics.count_rejected("node_full", size)
+            return Reply(Status.BUSY, server.machine.config_number)
+        self.operations += size
+        server.operation_count += size
+        started = self.metrics.clock()
+        spans = self._tracing.begin(frame) if self._tracing is not None else ()
+        try:
+            reply = await server.handle_frame(frame, is_full=is_full)
+            if is_full:
+                self.metrics.count_rejected("node_full", reply.results.count(FailureReason.BUSY))
+            self._record_metrics(frame, reply, started)
+            sampler = self.sampler
+            sampler.skip -= size
+            if sampler.skip < 0:
+                sampler.sample(frame.operations, reply.results, server.routing)
+            return reply
+        finally:
+            self.operations -= size
+            if spans and self._tracing is not None:
+                self._tracing.end(frame, spans)
+
+    async def _require_feature_level(self, server: GroupServer, frame: Frame, method: str) -> None:
+        """Raise the group's feature level as `method` requires, or tell the client what blocks it.
+
+        A frame for shards that the group does not serve is never logged, so it skips this check and
+        gets the usual redirect. Otherwise, a client could not find a shard whose future owner is
+        not yet at the required level.
+        """
+        levels = server.levels
+        if levels is not None and server.rsm.is_leader and _writes_served_shard(server, frame):
+            failure = await levels.ensure_level(LEVELS[method])
+            if failure:
+                feature = _FEATURE_NAMES[method]
+                raise Refused(LEVEL_TOO_LOW, f"{feature} are not enabled yet: {failure}")
+
+    def _record_metrics(self, frame: Frame, reply: Reply, started: float) -> None:
+        """Count the operations that got a real result instead of a `FailureReason`."""
+        operations = frame.operations
+        reads = writes = 0
+        for at, result in enumerate(reply.results):
+            if type(result) is FailureReason:
+                if result is FailureReason.DISK_FULL:
+                    self.metrics.count_rejected("no_room")
+            elif type(operations[at]) is Get:
+                reads += 1
+            else:
+                writes += 1
+        if reads or writes:
+            self.metrics.record_frame(reads, writes, started)
+
+    async def pull(self, body: bytes) -> bytes:
+        """Handle another group's request for the next chunk of a shard transfer."""
+        request = decode_or_refuse(migration.decode_pull, body)
+        server = self.groups.get(request.gid)
+        if server is None:
+            return migration.encode_pull_reply(migration.PullReply(code=Code.WRONG_GROUP))
+        is_paced = server.transfers.is_paced(request)
+        if is_paced:
+            request = request._replace(bytes_max=min(request.bytes_max, self.throttle.chunk_bytes))
+        started = self.metrics.clock()
+        reply = await server.transfers.pull(request)
+        body = migration.encode_pull_reply(reply)
+        if reply.chunk is not None:
+            self._count_sent(request.number, len(body))
+            if is_paced:
+                await self.throttle.pause(self.metrics.clock() - started, len(body))
+            else:  # the elapsed time may include the commit of the freeze
+                self.throttle.charge(0.0, len(body))
+        return body
+
+    def _count_sent(self, number: int, size: int) -> None:
+        self.sent_shard_bytes += size
+        sent = self.sent_bytes_by_config
+        sent[number] = sent.get(number, 0) + size
+        if len(sent) > CONFIGS_MAX:
+            del sent[min(sent)]
+
+    async def report_takeover(self, body: bytes) -> bytes:
+        """Handle another group's query about whether a shard has been installed."""
+        request = decode_or_refuse(migration.decode_takeover, body)
+        server = self.groups.get(request.gid)
+        if server is None:
+            return migration.encode_takeover_reply(migration.TakeoverReply(False, 0))
+        return migration.encode_takeover_reply(server.report_takeover(request))
+
+
+def decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
+    """Decode a request, or reject it with `INVALID_ARGUMENT` if it is malformed."""
+    try:
+        return decode(body)
+    except (BadFrame, BadAdmin) as error:
+        raise Refused(INVALID_ARGUMENT, str(error)) from None
+
+
+def _has_writes(frame: Frame) -> bool:
+    return any(isinstance(operation, Proposal) for operation in frame.operations)
+
+
+def _writes_served_shard(server: GroupServer, frame: Frame) -> bool:
+    """Return whether a frame has a write for a shard that the group serves."""
+    return any(
+        isinstance(operation, Proposal) and server.proposal_filter.serves(operation.command.shard)
+        for operation in frame.operations
+    )

@@ -1,0 +1,275 @@
+"""Expiry of idle sessions and of idempotency records older than 24 hours.
+
+The leader finds them and proposes their deletion, so that every replica deletes the same ones. A
+leader may not last for a whole timeout, so it also records elapsed time in the log. It records the
+age of each shard about once a minute. It records which sessions are idle, and since when
+(`idle_sessions.py`), after 1, 2, 4, 8, ... minutes of leadership. Whenever it fails, its successor
+therefore inherits at least half of the observed idle time, and a stable leader writes almost
+nothing.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, TypeAlias
+
+from raft.errors import RaftError
+from shardctrler.types import ShardId
+from shardkv.group.server import idle_sessions as idle_notes
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.idle_sessions import SessionPosition
+from shardkv.group.server.leader_task import LeaderTask
+from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS, IdempotencyStats
+from shardkv.limits import (
+    EXPIRE_SESSIONS_MAX,
+    SESSION_WINDOW,
+    SESSIONS_MAX,
+)
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import (
+    AGE_STEP_MS_MAX,
+    AdvanceShardAge,
+    Command,
+    ExpireSessions,
+    OpenSession,
+)
+from shardkv.types import Answer, Code, SessionId
+
+log = logging.getLogger("shardkv.sessions")
+
+SURVEY_SECONDS: Final = 60.0
+"""Interval between a leader's scans for idle sessions."""
+SCAN_SESSIONS_MAX: Final = 256
+"""Sessions scanned per event loop iteration, which takes 1 to 2 ms."""
+NOTES_PER_SCAN_MAX: Final = 64
+"""Maximum number of notes written at a time. Each covers up to 64 sessions in two log entries."""
+SESSION_IDLE_SECONDS: Final = 1800.0
+"""Idle time after which a session expires. A write still pending in it has an unknown outcome."""
+SESSION_IDLE_SECONDS_WHEN_FULL: Final = 120.0
+"""The idle timeout in a shard whose session table is more than three quarters full."""
+
+_IdleSince: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
+"""Each session's last sequence number, and the loop time since which it has been unchanged."""
+
+
+class SessionExpiry:
+    """Expires a group's sessions and idempotency records while this replica is the leader."""
+
+    def __init__(self, server: GroupServer) -> None:
+        self._server = server
+        self._leader_state: LeaderExpiryState | None = None
+        self._task = LeaderTask(server.rsm, self._run, "failed to expire idle sessions")
+
+    async def close(self) -> None:
+        """Stop the expiry task. The replica may keep running."""
+        await self._task.close()
+
+    async def _run(self) -> None:
+        state = self._leader_state = LeaderExpiryState(self._server)
+        while True:
+            await state.scan()
+            await asyncio.sleep(SURVEY_SECONDS)
+
+    # For embedded stores, whose process may run for only a second
+
+    async def expire_all(self) -> None:
+        """Expire all sessions, whose clients all exited before the store was opened."""
+        await LeaderExpiryState(self._server).expire_all()
+
+    async def record_ages(self) -> None:
+        """Record the age of the shards before the store is closed, unless its disk has failed."""
+        if self._leader_state is not None and self._server.rsm.stop_reason is None:
+            await self._leader_state.record_ages()
+
+
+class LeaderExpiryState:
+    """What one leader has observed about the sessions and shard ages since its first scan."""
+
+    def __init__(self, server: GroupServer) -> None:
+        self._server = server
+        self._loop = asyncio.get_running_loop()
+        self._scans = 0
+        self._idle_since: _IdleSince = {}
+        self._scanned_at = 0.0  # start time of the last scan
+        self._age_recorded_at: dict[ShardId, float] = {}
+        """The loop time up to which each shard's age is recorded, if it has records or notes."""
+        self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
+        """For each note, the session positions that were still current at the last scan."""
+
+    async def scan(self) -> None:
+        """Expire idle sessions, and advance shard ages so that idempotency records expire."""
+        before, self._idle_since, self._scanned_at = self._idle_since, {}, self._loop.time()
+        commands: list[Command] = []
+        for number in range(self._server.machine.nshards):
+            shard = ShardId(number)
+            commands += self._scan_shard(shard, await self._sessions_of(shard), before)
+            await asyncio.sleep(0)
+        await self._propose(commands)
+        if self._scans and not self._scans & (self._scans - 1) and self._server.has_disk_space():
+            await self._write_notes()
+        self._scans += 1
+
+    def _scan_shard(
+        self, shard: ShardId, used: Sequence[SessionPosition], before: _IdleSince
+    ) -> list[Command]:
+        """Return the expiry commands that are due for one shard."""
+        machine, rows = self._server.machine, self._server.replica.store.reader
+        stats, now = machine.idempotency_stats(rows, shard), self._loop.time()
+        if stats is None:  # another group serves it
+            self._age_recorded_at.pop(shard, None)
+            return []
+        notes = {session: last for session, last in used if idle_notes.decode_age(last) is not None}
+        clients = [position for position in used if position[0] not in notes]
+        for note, last in notes.items():
+            if (shard, note) not in self._notes:
+                self._read_note(shard, note, last, stats, clients, before)
+        idle = idle_sessions(shard, clients, now, before, self._idle_since)
+        active = frozenset(clients).difference(idle)
+        for note, last in notes.items():
+            self._notes[shard, note] &= active
+            if not self._notes[shard, note]:
+                del self._notes[shard, note]
+                idle.append((SessionId(note), last))
+        commands = _expire_commands(shard, idle)
+        if not stats.records and not notes:  # nothing in this shard depends on its age
+            self._age_recorded_at.pop(shard, None)
+            return commands
+        elapsed = now - self._age_recorded_at.setdefault(shard, now)
+        if elapsed >= AGE_STEP_SECONDS or (
+            stats.records and machine.has_expired_records(rows, shard, stats.age)
+        ):
+            # Count each interval at most once, even if the proposal is lost.
+            self._age_recorded_at[shard] = now
+            commands.append(AdvanceShardAge(shard, _elapsed_ms(elapsed)))
+        return commands
+
+    def _read_note(
+        self,
+        shard: ShardId,
+        note: int,
+        last: int,
+        stats: IdempotencyStats,
+        clients: Sequence[SessionPosition],
+        before: _IdleSince,
+    ) -> None:
+        """Merge the idle times from an earlier leader's note into `before`."""
+        reader = self._server.replica.store.reader
+        digests = self._server.machine.session_digests(reader, shard, note)
+        positions = frozenset(
+            [one for one in clients if idle_notes.position_digest(one) in digests]
+        )
+        age = idle_notes.decode_age(last)
+        assert age is not None, "the session is an idle note"
+        since = self._loop.time() - max(stats.age - age, 0) / 1000
+        for session, at in positions:
+            known = before.get((shard, session))
+            if known is None or known[0] != at or known[1] > since:
+                before[shard, session] = (at, since)
+        self._notes[shard, note] = positions
+
+    async def expire_all(self) -> None:
+        """Expire all sessions."""
+        commands: list[Command] = []
+        for number in range(self._server.machine.nshards):
+            shard = ShardId(number)
+            known = [(SessionId(session), last) for session, last in await self._sessions_of(shard)]
+            commands += _expire_commands(shard, known)
+        await self._propose(commands)
+
+    async def record_ages(self) -> None:
+        """Record the age of each shard that has idempotency records."""
+        rows, now, commands = self._server.replica.store.reader, self._loop.time(), []
+        for number in range(self._server.machine.nshards):
+            shard = ShardId(number)
+            stats = self._server.machine.idempotency_stats(rows, shard)
+            if stats is not None and stats.records:
+                started = self._age_recorded_at.get(shard, self._scanned_at)
+                commands.append(AdvanceShardAge(shard, _elapsed_ms(now - started)))
+                self._age_recorded_at[shard] = now
+        await self._propose(commands)
+
+    async def _write_notes(self) -> None:
+        """Write notes for the sessions idle since the previous scan that have no note yet.
+
+        At most `NOTES_PER_SCAN_MAX` notes are written, starting with the sessions that have been
+        idle longest.
+        """
+        idle: dict[ShardId, list[tuple[float, SessionPosition]]] = {}
+        cutoff = self._scanned_at - SESSION_IDLE_SECONDS
+        noted = {(shard, one) for (shard, _), covered in self._notes.items() for one in covered}
+        for (shard, session), (last, since) in self._idle_since.items():
+            if cutoff < since < self._scanned_at and (shard, (session, last)) not in noted:
+                idle.setdefault(shard, []).append((since, (session, last)))
+        batches = [
+            (shard, sorted(sessions)[at : at + SESSION_WINDOW])
+            for shard, sessions in idle.items()
+            for at in range(0, len(sessions), SESSION_WINDOW)
+        ]
+        batches.sort(key=lambda batch: batch[1][-1][0])
+        for shard, sessions in batches[:NOTES_PER_SCAN_MAX]:
+            (opened,) = await self._propose([OpenSession(shard)])
+            stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
+            if opened is None or stats is None:
+                continue
+            note, positions = opened.session, [position for _, position in sessions]
+            recorded_at = self._age_recorded_at.setdefault(shard, self._loop.time())
+            # All of these sessions have been idle since this age.
+            age = stats.age + int((sessions[-1][0] - recorded_at) * 1000)
+            self._notes[shard, note] = frozenset(positions)
+            await self._propose(list(idle_notes.note_commands(shard, note, age, positions)))
+
+    async def _propose(self, commands: Sequence[Command]) -> Sequence[Answer | None]:
+        """Propose commands, and return the result of each that succeeded, or None in its place."""
+        outcomes = await self._server.rsm.submit_frame([encode(each) for each in commands])
+        for outcome in outcomes:
+            if isinstance(outcome, RaftError):  # the next scan retries
+                log.debug("group %d: session expiry postponed: %s", self._server.gid, outcome)
+                break
+        return [
+            outcome if isinstance(outcome, Answer) and outcome.code is Code.OK else None
+            for outcome in outcomes
+        ]
+
+    async def _sessions_of(self, shard: ShardId) -> list[SessionPosition]:
+        """Return a shard's sessions with their last sequence numbers, yielding between batches."""
+        used: list[SessionPosition] = []
+        while True:
+            rows = self._server.replica.store.reader
+            after = used[-1][0] if used else 0
+            found = self._server.machine.scan_sessions(rows, shard, after, len(used))
+            page = list(islice(found, SCAN_SESSIONS_MAX))
+            used += page
+            if len(page) < SCAN_SESSIONS_MAX:
+                return used
+            await asyncio.sleep(0)
+
+
+def _expire_commands(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> list[Command]:
+    return [
+        ExpireSessions(shard, tuple(idle[at : at + EXPIRE_SESSIONS_MAX]))
+        for at in range(0, len(idle), EXPIRE_SESSIONS_MAX)
+    ]
+
+
+def _elapsed_ms(seconds: float) -> int:
+    return min(int(seconds * 1000), AGE_STEP_MS_MAX)
+
+
+def idle_sessions(
+    shard: ShardId,
+    used: list[SessionPosition],
+    now: float,
+    before: _IdleSince,
+    seen: _IdleSince,
+) -> list[tuple[SessionId, int]]:
+    """Return the sessions that reached the idle timeout, and record all positions in `seen`."""
+    full = len(used) > SESSIONS_MAX * 3 // 4
+    idle_limit = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
+    idle: list[tuple[SessionId, int]] = []
+    for session, last in used:
+        last_before, since = before.get((shard, session), (-1, now))
+        seen[shard, session] = (last, since if last == last_before else now)
+        if last == last_before and now - since >= idle_limit:
+            idle.append((SessionId(session), last))
+    return idle

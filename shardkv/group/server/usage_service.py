@@ -1,0 +1,89 @@
+"""RPC handlers for size scans and traffic reports, for all groups on a node."""
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from raft.types import GroupId
+from shardkv.errors import InvalidArgument
+from shardkv.group.server.reads import ReplicaReads
+from shardkv.group.server.service import INVALID_ARGUMENT, StoreService
+from shardkv.group.server.shard_sizes import ShardSizes
+from shardkv.group.server.size_scan import scan_step
+from shardkv.group.server.traffic_sampler import Traffic
+from shardkv.protocol.admin import Empty, rpc_handler
+from shardkv.protocol.usage import (
+    HOT,
+    RATE_SCALE,
+    SCAN,
+    SIZES,
+    STEP_SHARDS_MAX,
+    HotReply,
+    HotRequest,
+    ScanReply,
+    ScanRequest,
+    ShardBytes,
+    SizesReply,
+    check_options,
+    check_selection,
+)
+
+
+class UsageService:
+    """Serves the RPCs of `shardkv/protocol/usage.py`."""
+
+    def __init__(self, transport: Transport, service: StoreService, sizes: ShardSizes) -> None:
+        self._service, self._sizes = service, sizes
+        transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
+        transport.serve(HOT, rpc_handler(HotRequest, self.hot))
+        transport.serve(SIZES, rpc_handler(Empty, self.sizes))
+
+    async def scan(self, request: ScanRequest) -> ScanReply:
+        """Run one step of a scan after a read barrier, on the leader or a follower."""
+        try:
+            check_options(request.options)
+        except InvalidArgument as error:
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        if not 1 <= len(request.cursors) <= STEP_SHARDS_MAX:
+            raise Refused(INVALID_ARGUMENT, f"a scan step must name 1 to {STEP_SHARDS_MAX} shards")
+        service = self._service
+        server = service.groups.get(GroupId(request.gid))
+        if server is None:
+            return ScanReply()
+        last = server.machine.nshards - 1
+        if any(shard > last for shard, _ in request.cursors):
+            raise Refused(INVALID_ARGUMENT, f"shard out of range: the shards are 0 to {last}")
+        server.refresh_config(request.config_number)
+        reads = ReplicaReads(server)
+        if await reads.wait_until_readable(stale=False, age_ms_max=0, marks=()) is not None:
+            return ScanReply()
+        started = service.metrics.clock()
+        reply = scan_step(server, request.options, request.cursors)
+        # Scans share the budget of shard transfers, which protects the node's clients.
+        await service.throttle.pause(service.metrics.clock() - started)
+        return reply
+
+    async def hot(self, request: HotRequest) -> HotReply:
+        """Report the traffic that this node has served, also for shards that have since left."""
+        try:
+            check_selection(*request)
+        except InvalidArgument as error:
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        sampler = self._service.sampler
+
+        def keys(traffic: Traffic) -> tuple[tuple[bytes, int], ...]:
+            rates = sampler.key_rates(traffic, request.limit, request.prefix)
+            return tuple([(key, _scaled(rate)) for key, rate in rates])
+
+        reads, writes = sampler.shard_rates(sampler.reads), sampler.shard_rates(sampler.writes)
+        shards = [
+            (shard, _scaled(reads.get(shard, 0)), _scaled(writes.get(shard, 0)))
+            for shard in reads | writes
+        ]
+        return HotReply(tuple(shards), keys(sampler.reads), keys(sampler.writes))
+
+    async def sizes(self, _: Empty) -> SizesReply:
+        latest = sorted(self._sizes.latest().items())
+        return SizesReply(tuple([ShardBytes(at, one.size, one.file_size) for at, one in latest]))
+
+
+def _scaled(rate: float) -> int:
+    return round(rate * RATE_SCALE)

@@ -1,0 +1,91 @@
+"""Per-shard digests of the state that must be identical on all replicas.
+
+A digest covers everything that the group's log determines for a shard: its record, all of its rows
+(keys, values, versions, sessions and idempotency keys), its change rows during a migration, and the
+current configuration. At a given index, this state is byte-for-byte identical on every replica,
+even for a migrating shard.
+
+Rows of obsolete generations are excluded, because each replica garbage-collects them on its own
+schedule. No record refers to them, so the scan does not reach them.
+
+The controller group has no shards. Its whole state is digested as shard 0.
+"""
+
+from collections.abc import Collection, Generator, Iterator
+from hashlib import blake2b
+from itertools import chain
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raft.ports import Reader
+from raft.types import GroupId
+from shardctrler.types import CONTROLLER
+from shardkv.group.statemachine.rows import (
+    CONFIG_KEY,
+    RECORDS,
+    RowDamaged,
+    decode_record,
+    end_of_copy,
+    record_shard,
+)
+from shardkv.group.statemachine.shard import live_prefixes
+
+DIGEST_BYTES: Final = 16
+SLICE_ROWS: Final = 256
+SLICE_BYTES: Final = 128 * 1024
+"""A slice ends at the row that reaches either limit, which takes about 1 ms."""
+
+_LENGTHS: Final = Struct(">II")
+_LAST_KEY: Final = b"\xff" * 8
+
+Row = tuple[bytes, bytes]
+
+
+class Digest(NamedTuple):
+    """The digest of one shard on one replica."""
+
+    shard: int
+    digest: bytes
+
+
+def digests(
+    rows: Reader, gid: GroupId, wanted: Collection[int] = ()
+) -> Generator[Digest | int, None, None]:
+    """Hash a state in slices, yielding a `Digest` for each shard.
+
+    After each slice, this also yields the number of bytes read in it, and the caller may pause.
+
+    Args:
+        rows: The state, which must not change during the iteration.
+        wanted: The shards to hash, or all that have a record if empty.
+    """
+    count = size = 0
+    for shard, shard_rows in _rows_by_shard(rows, gid):
+        if wanted and shard not in wanted:
+            continue
+        hash_ = blake2b(digest_size=DIGEST_BYTES)
+        for key, value in shard_rows:
+            hash_.update(_LENGTHS.pack(len(key), len(value)) + key)
+            hash_.update(value)
+            count, size = count + 1, size + len(key) + len(value)
+            if count >= SLICE_ROWS or size >= SLICE_BYTES:
+                yield size
+                count = size = 0
+        yield Digest(shard, hash_.digest())
+    yield size
+
+
+def _rows_by_shard(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
+    """Yield each shard with an iterator over its rows."""
+    if gid == CONTROLLER:
+        yield 0, rows.range(b"", _LAST_KEY)
+        return
+    config = rows.get(CONFIG_KEY) or b""
+    for key, row in rows.range(*RECORDS):
+        shard = record_shard(key)
+        try:
+            live = live_prefixes(shard, decode_record(key, row))
+        except RowDamaged:
+            live = ()  # The damaged record alone makes the digest differ.
+        copies = [rows.range(prefix, end_of_copy(prefix)) for prefix in live]
+        yield int(shard), chain([(CONFIG_KEY, config), (key, row)], *copies)

@@ -1,0 +1,174 @@
+"""Steps that all client commands share: executing one write, and recording a result for retries.
+
+The caller has already checked that the shard is served here, and passes the view of the rows that
+`OwnedShards.track_changes` returns, or an overlay that it later applies to that view.
+"""
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raft.disk.overlay import Overlay
+from raft.host.sessions import Command as SessionCommand
+from raft.host.sessions import RecordedResult, SequenceCheck
+from raft.ports import Rows
+from shardkv.group.statemachine.idempotency import (
+    IdempotencyTable,
+)
+from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.rows import (
+    ROW_OVERHEAD_BYTES,
+    encode_row,
+    row_version,
+)
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.protocol.command_codec import decode_answer
+from shardkv.protocol.commands import (
+    NO_STAMP,
+    Batch,
+    Commit,
+    DeleteRange,
+    IdempotencyKey,
+    Op,
+    Prepare,
+    RenewTtls,
+    WriteStamp,
+)
+from shardkv.protocol.files import HEAD
+from shardkv.types import DONE, Answer, Code, Version
+
+_new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
+# Every write needs these, and looking up an enum member takes 60 ns.
+_OK: Final = Code.OK
+_DELETE: Final = Op.DELETE
+_APPEND: Final = Op.APPEND
+_PUT: Final = Op.PUT
+_MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
+FILES_LEVEL: Final = 3
+"""From this feature level on, every replica rejects an append to the head of a file."""
+
+
+def write(
+    machine: OwnedShards,
+    held: HeldShard,
+    op: Op,
+    key: bytes,
+    value: bytes,
+    if_version: Version | None,
+    rows: Rows,
+    stamp: WriteStamp = NO_STAMP,
+) -> Answer:
+    """Execute one write or reject it permanently. The caller records either result.
+
+    A version that a client has read is never reused for another value; see `shard.py`.
+    """
+    user_key, key = key, held.data_prefix + key
+    if op is _PUT and if_version is None:  # a blind write, which needs no lookup
+        version = held.highest + 1
+        held.record_version(version, rows)
+        rows.put(key, encode_row(version, value))
+        return _new(Answer, (_OK, (version,)))
+    row = rows.get(key)
+    version = 0 if row is None else row_version(key, row)
+    if if_version is not None and if_version != version:
+        return Answer(Code.VERSION_MISMATCH, (version,))
+    if op is _DELETE:
+        if row is not None:
+            held.record_deleted_version(version, rows)
+            rows.delete(key)
+        held.add_tombstone(user_key, rows, stamp)
+        return Answer(_OK, (0,))
+    if op is _APPEND and row is not None:
+        if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and machine.level >= FILES_LEVEL:
+            return Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))  # it would corrupt the file
+        length = len(row) - ROW_OVERHEAD_BYTES + len(value)
+        if length > VALUE_BYTES_MAX:
+            return Answer(Code.VALUE_TOO_LONG, (length,))
+        value = row[ROW_OVERHEAD_BYTES:] + value
+    version = version or held.highest_deleted
+    if version < held.epoch_start:
+        version = held.epoch_start
+    version += 1
+    held.record_version(version, rows)
+    rows.put(key, encode_row(version, value))
+    return _new(Answer, (_OK, (version,)))
+
+
+def apply_buffered_writes(overlay: Overlay, rows: Rows) -> None:
+    """Apply an overlay's writes to `rows`."""
+    for key, row in overlay.writes():
+        if row is None:
+            rows.delete(key)
+        else:
+            rows.put(key, row)
+
+
+def run_idempotent(
+    machine: OwnedShards,
+    held: HeldShard,
+    once: IdempotencyKey,
+    digest: bytes,
+    rows: Rows,
+    execute: Callable[[], Answer],
+) -> Answer:
+    """Call `execute` unless the idempotency key already has a result (`idempotency.py`).
+
+    Args:
+        digest: The digest that identifies the request.
+    """
+    table = IdempotencyTable(rows, held.prefix, machine.idempotency_keys_max, held.expiry_cursor)
+    recorded = table.lookup(once, digest)
+    if type(recorded) is bytes:
+        return decode_answer(recorded)
+    if recorded is not None:
+        return Answer(Code.IDEMPOTENCY_KEY_REUSED)
+    if not table.ensure_capacity():
+        return Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (machine.idempotency_keys_max,))
+    answer = execute()
+    table.record(once, digest, answer.encode())
+    return answer
+
+
+def record_result(
+    held: HeldShard,
+    command: _MultiResultCommand,
+    identity: SessionCommand,
+    answer: Answer,
+    rows: Rows,
+) -> None:
+    """Record a result that may have more facts than fit into the session's row.
+
+    Args:
+        identity: The command's digest, or an object that computes it on demand.
+    """
+    session, seq, floor = command.session, command.seq, command.floor
+    if answer.code is Code.OK:
+        held.batches.record(rows, session, seq, floor, answer.facts)
+        answer = DONE
+    held.sessions.record(rows, session, seq, floor, identity, answer)
+
+
+def replay_result(
+    held: HeldShard, command: _MultiResultCommand, outcome: RecordedResult, rows: Rows
+) -> Answer:
+    """Return the result that the command had when it was first applied."""
+    held.sessions.acknowledge(rows, command.session, command.floor)
+    answer = decode_answer(outcome.result)
+    if answer.code is Code.OK:
+        facts = held.batches.lookup(rows, command.session, command.seq)
+        answer = Answer(Code.OK, facts)
+    return answer
+
+
+def session_rejection(machine: OwnedShards, verdict: SequenceCheck) -> Answer:
+    match verdict:
+        case SequenceCheck.STALE:
+            return Answer(Code.SEQUENCE_STALE)
+        case SequenceCheck.EXPIRED:
+            return Answer(Code.SESSION_EXPIRED)
+        case SequenceCheck.OVER_WINDOW:
+            return Answer(Code.SEQUENCE_OVER_WINDOW, (machine.window,))
+        case SequenceCheck.REUSED:
+            return Answer(Code.SEQUENCE_REUSED)
+        case SequenceCheck.FRESH:
+            raise AssertionError("a fresh command must be applied, not rejected")

@@ -1,0 +1,216 @@
+"""Single-group transactions: atomic checks and writes across the shards of one group.
+
+Such a transaction is a single command in the group's log, so nothing can run between its checks and
+its writes. It has the following properties:
+
+1. *It is atomic.* All checks in all shards are evaluated first. Each shard's writes then run on a
+   private overlay. After the last write has succeeded, the overlays are applied to the disk batch
+   of the log entry. A rejection discards them and restores the in-memory highest versions of
+   *every* shard involved. Otherwise, this replica would issue different versions than one that has
+   restarted.
+2. *Every shard must be served here when the entry is applied.* If one is not, the result is
+   `SHARD_NOT_LOCAL` and nothing changes, not even the session. The same command can still be
+   applied once the shards are in one group again. An outgoing shard therefore takes part in a
+   transaction either before its freeze or not at all.
+3. *It stays atomic during shard migration.* Each applied row gets a change row in the change log of
+   its own shard. A transfer in progress may contain only part of the transaction. However, the
+   destination does not serve a shard until it has everything that the shard contained at the
+   freeze, and after the freeze, property 2 rejects the transaction.
+4. *It is applied at most once* (C3, C5). The client's session in the *home shard* deduplicates it
+   by sequence number. The result is stored there, like that of a batch (`batches.py`), and migrates
+   with that shard. The group that owns the home shard returns it to a retry, wherever the other
+   shards are by then.
+5. *Every replica supports it.* A group accepts the command only at feature level 2 or above
+   (`ownership.py`).
+
+A transaction leaves only rows that every version can read, so its shards may migrate to a group
+that does not support transactions yet. A retry waits until that group does.
+"""
+
+from collections.abc import Sequence
+from re import compile as pattern
+from typing import Final, TypeAlias, cast
+
+from raft.disk.overlay import Overlay
+from raft.ports import Reader, Rows
+from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.rows import (
+    decode_row,
+    encode_row,
+    row_version,
+)
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.limits import INTEGER_MAX
+from shardkv.protocol.commands import (
+    KEEP_TTL_MS,
+    Addition,
+    BatchWrite,
+    Check,
+    CheckKind,
+    Commit,
+    Op,
+    Participant,
+)
+from shardkv.types import ABSENT, Answer, Code
+
+_VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
+_OK: Final = Code.OK
+_PUT: Final = Op.PUT
+_NUMBER: Final = pattern(rb"-?[0-9]{1,19}")
+Puts: TypeAlias = tuple[BatchWrite, ...]
+"""Writes for which `are_puts` is true."""
+
+
+def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -> Answer:
+    """Evaluate all checks and apply all writes, or reject permanently without side effects."""
+    before = 0
+    for shard, checks, _ in parts:
+        if checks:
+            data_prefix = machine.shards[shard].data_prefix
+            failed_check = first_failed_check(rows, data_prefix, checks)
+            if failed_check is not None:
+                return Answer(Code.CHECK_FAILED, (before + failed_check[0], failed_check[1]))
+            before += len(checks)
+    if _are_plain_puts(machine, parts):  # nothing else can fail, so no overlay is needed
+        versions: list[int] = []
+        for shard, _, writes in parts:
+            versions += _put_all(machine.shards[shard], cast(Puts, writes), rows)
+        return Answer(_OK, tuple(versions))
+    shards = [machine.shards[part.shard] for part in parts]
+    highest = [(held.highest, held.highest_deleted) for held in shards]
+    overlays = [Overlay(rows) for _ in parts]
+    facts: list[int] = []
+    at = 0
+    for held, part, overlay in zip(shards, parts, overlays, strict=True):
+        for write in part.writes:
+            keeps_ttl = write.ttl_ms == KEEP_TTL_MS
+            before = held.ttls.key_version(overlay, write.key) if keeps_ttl else 0
+            code, new = try_write(machine, held, write, overlay)
+            if code is not _OK:
+                for changed, (issued, deleted) in zip(shards, highest, strict=True):
+                    changed.highest, changed.highest_deleted = issued, deleted
+                return Answer(code, (*new, at))
+            if keeps_ttl:
+                held.ttls.keep_ttl(overlay, write.key, before, new[0])
+            elif write.ttl_ms is not None:
+                held.ttls.set_ttl(overlay, write.key, new[0], write.ttl_ms)
+            facts += new
+            at += 1
+    for held, overlay in zip(shards, overlays, strict=True):
+        execution.apply_buffered_writes(overlay, machine.track_changes(held, rows))
+    return Answer(Code.OK, tuple(facts))
+
+
+def transact_idempotent(
+    machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows
+) -> Answer:
+    assert command.once is not None and len(command.parts) == 1, "guaranteed by the codec"
+    return execution.run_idempotent(
+        machine,
+        home,
+        command.once,
+        command.content_digest,
+        machine.track_changes(home, rows),
+        lambda: transact(machine, command.parts, rows),
+    )
+
+
+def _are_plain_puts(machine: OwnedShards, parts: tuple[Participant, ...]) -> bool:
+    """Return whether all writes are unconditional puts and no shard is being transferred.
+
+    During a transfer, the overlay ensures that each row is tracked once per transaction,
+    however often the transaction writes it.
+    """
+    for shard, _, writes in parts:
+        if machine.shards[shard].changes is not None or not are_puts(writes):
+            return False
+    return True
+
+
+def are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
+    """Return whether all writes are unconditional puts without a TTL."""
+    for write in writes:
+        if not isinstance(write, BatchWrite) or write.op is not _PUT:
+            return False
+        if write.if_version is not None or write.ttl_ms is not None:
+            return False
+    return True
+
+
+def _put_all(held: HeldShard, writes: Sequence[BatchWrite], rows: Rows) -> list[int]:
+    """Execute unconditional puts in order, like `execution.write`. Return their versions."""
+    version = held.highest
+    versions: list[int] = []
+    for _, key, value, _, _ in writes:
+        version += 1
+        versions.append(version)
+        rows.put(held.data_prefix + key, encode_row(version, value))
+    held.record_version(version, rows)
+    return versions
+
+
+def try_write(
+    machine: OwnedShards, held: HeldShard, write: BatchWrite | Addition, overlay: Rows
+) -> Answer:
+    if isinstance(write, Addition):
+        return _add(machine, held, write, overlay)
+    return execution.write(machine, held, *write[:4], overlay)
+
+
+def _add(machine: OwnedShards, held: HeldShard, addition: Addition, rows: Rows) -> Answer:
+    """Add to an integer value.
+
+    The result's facts are the new version, the absolute value of the sum, and 1 if the sum is
+    negative (otherwise 0).
+    """
+    key, number, if_version, _ = addition
+    row_key = held.data_prefix + key
+    data = rows.get(row_key)
+    value, version = ABSENT if data is None else decode_row(row_key, data)
+    if if_version is not None and if_version != version:
+        return Answer(Code.VERSION_MISMATCH, (version,))
+    found = parse_integer(value)
+    if found is None or abs(found + number) > INTEGER_MAX:
+        return Answer(Code.NOT_A_NUMBER)
+    total = found + number
+    code, versions = execution.write(machine, held, _PUT, key, b"%d" % total, version, rows)
+    return Answer(code, (*versions, abs(total), int(total < 0)))
+
+
+def parse_integer(value: bytes | None) -> int | None:
+    """Parse a value as a decimal integer with an optional minus sign.
+
+    Return 0 for an absent value, and None if the value is not such an integer or exceeds 63 bits.
+    """
+    if value is None:
+        return 0
+    if _NUMBER.fullmatch(value) is None:
+        return None
+    number = int(value)
+    return number if -INTEGER_MAX <= number <= INTEGER_MAX else None
+
+
+def first_failed_check(
+    rows: Reader, data_prefix: bytes, checks: Sequence[Check]
+) -> tuple[int, int] | None:
+    """Return the zero-based position of the first failed check and its key's version, or None."""
+    for at, (kind, key, operand) in enumerate(checks):
+        row_key = data_prefix + key
+        data = rows.get(row_key)
+        if kind is _VERSION:  # the most common check
+            version = 0 if data is None else row_version(row_key, data)
+            if version != operand and (operand is not None or not version):
+                return at, version
+            continue
+        value, version = ABSENT if data is None else decode_row(row_key, data)
+        match kind:
+            case CheckKind.VALUE:
+                is_true = value == operand
+            case CheckKind.AT_LEAST:
+                number = parse_integer(value)
+                assert isinstance(operand, int), "guaranteed by the codec"
+                is_true = number is not None and number >= operand
+        if not is_true:
+            return at, version
+    return None

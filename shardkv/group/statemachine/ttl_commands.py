@@ -1,0 +1,150 @@
+"""The commands that advance a shard's clock, expire keys and renew TTLs.
+
+`ttl.py` defines the rows and explains why every key expires, but never early. Three
+commands drive expiry: `WithShardTimes` wraps a command that sets or renews TTLs and carries the
+current time, `ExpireKeys` deletes the keys that are due, and `RenewTtls` renews or changes TTLs.
+
+The clock of a shard that is not served here is never updated, because it migrates with the other
+rows and must not change after the freeze (S4). A `WithShardTimes` that is applied after the freeze
+therefore leaves the clock alone, and the wrapped command is rejected by its own ownership check.
+"""
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raft.host.sessions import RecordedResult, SequenceCheck
+from raft.ports import Reader, Rows
+from shardkv.errors import InvalidArgument
+from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.rows import (
+    row_version,
+)
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.protocol.commands import (
+    Command,
+    Commit,
+    ExpireKeys,
+    Finish,
+    Prepare,
+    RenewTtls,
+    WithShardTimes,
+)
+from shardkv.protocol.ttl_codec import FORMAT, oldest_format
+from shardkv.types import LOCKED, Answer, Code
+
+TTL_AT_FINISH_LEVEL: Final = 4
+"""From this feature level on, the TTL of a prepared write starts at `Finish` instead of `Prepare`.
+
+The level selects the behavior because all replicas of a group must agree.
+"""
+TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
+"""The commands that `WithShardTimes` may wrap."""
+
+
+def apply_times(
+    machine: OwnedShards, at: WithShardTimes, rows: Rows, decode: Callable[[bytes], Command]
+) -> TimedCommand | Answer:
+    """Set the shard clocks to the times that the leader put into a `WithShardTimes` command.
+
+    Args:
+        decode: The decoder for the wrapped command.
+
+    Returns:
+        The wrapped command, which the caller must still apply, or a rejection.
+    """
+    if machine.level < FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    try:
+        command = decode(at.command)
+    except InvalidArgument:
+        return Answer(Code.BAD_COMMAND)
+    if isinstance(command, Finish):
+        level_needed = TTL_AT_FINISH_LEVEL
+    elif isinstance(command, Commit | Prepare | RenewTtls):
+        level_needed = oldest_format(command)
+    else:
+        return Answer(Code.BAD_COMMAND)
+    if machine.level < level_needed:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    for shard, time in at.times:
+        if shard < machine.nshards and machine.shards[shard].serves:
+            _advance_clock(machine, machine.shards[shard], time, at.wall, rows)
+    return command
+
+
+def _advance_clock(machine: OwnedShards, held: HeldShard, time: int, wall: int, rows: Rows) -> Rows:
+    """Advance the shard's clock, and return the view of `rows` to use for further changes."""
+    tracked = machine.track_changes(held, rows)
+    held.ttls.advance_clock(tracked, time, wall)
+    machine.clocks_set[held.id] = None
+    return tracked
+
+
+def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
+    """Delete expired keys. The result's only fact is the number of keys deleted."""
+    if machine.level < FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not held.serves:
+        return machine.not_served(held)
+    tracked = _advance_clock(machine, held, command.time, command.wall, rows)
+
+    def delete(key: bytes, version: int) -> None:
+        held.record_deleted_version(version, tracked)
+        tracked.delete(held.data_prefix + key)
+        held.add_tombstone(key, tracked)
+
+    expired = held.ttls.expire(tracked, command.limit, command.keys, held.txns.is_locked, delete)
+    return Answer(Code.OK, (expired,))
+
+
+def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
+    """Renew or change TTLs.
+
+    The result's facts are the positions of the keys that are absent or were overwritten.
+    """
+    if machine.level < FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not held.serves:
+        return machine.not_served(held)
+    tracked, ttls = machine.track_changes(held, rows), held.ttls
+    if not command.ttls:
+        renewed = [ttls.renew(tracked, key, version) for key, version in command.keys]
+        if _has_pending_write(held, command, rows):
+            return LOCKED  # the other keys were renewed anyway
+        return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
+    digest = command.digest
+    outcome = held.sessions.check(tracked, command.session, command.seq, command.floor, digest)
+    if isinstance(outcome, RecordedResult):
+        return execution.replay_result(held, command, outcome, tracked)
+    if outcome is not SequenceCheck.FRESH:
+        return execution.session_rejection(machine, outcome)
+    if _has_pending_write(held, command, rows):
+        return LOCKED
+    missing = []
+    for at, ((key, version), ttl) in enumerate(zip(command.keys, command.ttls, strict=True)):
+        if ttl is None:
+            done = ttls.renew(tracked, key, version)
+        else:
+            done = ttls.change_ttl(tracked, key, version, ttl)
+        if not done:
+            missing.append(at)
+    answer = Answer(Code.OK, tuple(missing))
+    execution.record_result(held, command, digest, answer, tracked)
+    return answer
+
+
+def _has_pending_write(held: HeldShard, command: RenewTtls, rows: Reader) -> bool:
+    """Return whether a prepared write may be about to give a key the requested version.
+
+    That is so if the key is write-locked and is absent or has a different version. The client
+    may already have been told that the transaction committed, and with which version.
+    """
+    written = held.txns.write_locks
+    for key, version in command.keys if written else ():
+        if key in written:
+            row_key = held.data_prefix + key
+            row = rows.get(row_key)
+            if row is None or version not in (0, row_version(row_key, row)):
+                return True
+    return False

@@ -1,0 +1,318 @@
+"""Two-phase commit across groups: the commands of the home shard and of the participants.
+
+Suppose that a client transfers 5 from key `a` to key `b`, and the keys belong to different groups.
+One of the shards, the *home shard* (coordinator), records the decision:
+
+1. The client sends `Prepare` to the shard of `a` (a participant). The shard evaluates the checks,
+   locks the key and stores the pending write as a **prepared part**.
+2. The client sends `Commit` to the home shard, here that of `b`. It applies its own writes and
+   stores a **commit record**. This log entry is the commit point.
+3. The client sends `Finish` to the shard of `a`, which applies the write and unlocks the key. It
+   then sends `ForgetOutcomes` to the home shard, which deletes the commit record.
+
+If the client crashes, the participant's leader sends `ResolveOutcome` to the home shard to obtain
+the decision, and then sends `Finish` itself. The protocol has the following properties:
+
+1. *There is exactly one decision.* The decision is the first result that the client's session in
+   the home shard records under the sequence number of the `Commit`. A session records one result
+   per sequence number, even across migrations. `ResolveOutcome` uses the same sequence number: if
+   no `Commit` was applied, it records an abort, which a late `Commit` then receives as its result.
+   If the session has discarded the sequence number, no `Commit` can be applied under it any more.
+   If one was applied earlier, the commit record proves it, because that record outlives the session
+   and is kept until every part is finished (`ForgetOutcomes`).
+2. *The transaction is atomic.* The client sends `Commit` only after every `Prepare` has returned
+   OK. A part is removed only by a `Finish` that carries the home shard's decision. All parts
+   therefore exist at the commit point, and each is applied once. A duplicate `Finish` finds no part
+   and has no effect.
+3. *It takes effect at a single instant*, the commit point. From `Prepare` until `Finish`, no other
+   command changes a key that the part checked or writes, and no read returns a key that it writes.
+   All checks therefore still hold at the commit point, and no client can observe that some writes
+   were applied later.
+4. *There are no deadlocks.* A command whose client holds no locks gets `LOCKED` on a conflict. That
+   result is not recorded, and the client retries. A command whose client may hold locks (a
+   `Prepare`, or a `Commit` with parts in other groups) never waits. It is rejected permanently with
+   `LOCK_CONFLICT`, and the client releases all of its locks.
+5. *Versions increase.* A part's versions are assigned at `Prepare`. Its keys are locked, so they
+   get no other version in the meantime. The shard's highest versions are persisted together with
+   the part.
+6. *A recovery does not let a late command reverse a decision.* A home shard that lost its newest
+   entries may have lost a `ResolveOutcome`, and would then accept a late `Commit` whose parts were
+   already aborted. A recovery advances the session counter by 2^32, so sessions from before it are
+   recognizable. A command that would make a decision in such a session is rejected, unless its
+   result is already recorded.
+7. *A large transaction is atomic although no command holds all of it*
+   (`shardkv/client/txn/large.py`). Each of its *pieces* is a prepared part of its own, and a shard
+   may hold several, even the home shard. A `Finish` removes one piece, so it takes no longer than
+   any other `Finish`. Its result is OK only when the shard has no piece left, so the commit record
+   outlives every piece. Each piece keeps its locks until it is applied, which preserves property 3.
+   Every replica finishes the pieces in the order of their smallest keys, which depends only on the
+   rows.
+
+Lock compatibility:
+
+=========================  =========  =============  ===================  ===================
+lock held by a part        get, list  write, expiry  other txn's check    other txn's write
+=========================  =========  =============  ===================  ===================
+READ (key was checked)     allowed    waits          allowed              rejected
+WRITE (write is pending)   waits      waits          rejected             rejected
+=========================  =========  =============  ===================  ===================
+
+A transaction within one group is a `Commit` without participants (`transactions.py`).
+`transaction_table.py` stores the prepared parts, locks and commit records.
+"""
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+from raft.disk.overlay import Overlay
+from raft.host.sessions import RecordedResult, SequenceCheck
+from raft.ports import Rows
+from shardctrler.machine import SESSIONS_SKIPPED
+from shardkv.group.statemachine import execution, transactions
+from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.rows import (
+    ROW_OVERHEAD_BYTES,
+    encode_row,
+)
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.transaction_table import KEEP_TTL, PreparedPart, PreparedWrite
+from shardkv.group.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
+from shardkv.protocol import two_phase_codec
+from shardkv.protocol.command_codec import decode_answer
+from shardkv.protocol.commands import (
+    KEEP_TTL_MS,
+    Addition,
+    BatchWrite,
+    Commit,
+    Finish,
+    ForgetOutcomes,
+    Op,
+    Participant,
+    Prepare,
+    PreparedId,
+    ResolveOutcome,
+)
+from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
+from shardkv.protocol.ttl_codec import oldest_format
+from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
+
+_LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
+_OK: Final = Code.OK  # looking up an enum member takes 60 ns
+_PUT: Final = Op.PUT
+
+
+# The home shard (coordinator)
+
+
+def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
+    """Apply a transaction atomically and at most once, and record the decision."""
+    if machine.level < two_phase_codec.FORMAT and machine.level < commit_format(command):
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not command.parts and machine.level < LARGE_FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    tracked = machine.track_changes(home, rows)
+    identity, participants = command.id, command.participants
+    if participants and participants[-1] >= machine.nshards:
+        return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
+    outcome = home.sessions.check(tracked, command.session, command.seq, command.floor, identity)
+    if isinstance(outcome, RecordedResult):
+        return execution.replay_result(home, command, outcome, tracked)
+    if outcome is not SequenceCheck.FRESH:
+        return execution.session_rejection(machine, outcome)
+    if participants and _predates_recovery(home, command.session, tracked):
+        return Answer(Code.SESSION_EXPIRED)
+    for part in command.parts:
+        if part.shard >= machine.nshards or not machine.shards[part.shard].serves:
+            return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
+    if has_lock_conflict(machine, command.parts):
+        if not participants:
+            return LOCKED
+        answer = _LOCK_CONFLICT
+    elif participants and not home.txns.can_record_commit:
+        answer = _LOCK_CONFLICT
+    elif command.once is None:
+        answer = transactions.transact(machine, command.parts, rows)
+    else:
+        answer = transactions.transact_idempotent(machine, home, command, rows)
+        if answer.code is Code.TOO_MANY_IDEMPOTENCY_KEYS:
+            return answer
+    if participants and answer.code is _OK:
+        home.txns.record_commit(tracked, identity, participants)
+    execution.record_result(home, command, identity, answer, tracked)
+    return answer
+
+
+def has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant]) -> bool:
+    for shard, checks, writes in parts:
+        txns = machine.shards[shard].txns
+        if txns.parts and txns.has_conflict(checks, writes):
+            return True
+    return False
+
+
+def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
+    """Return whether a recovery may have lost results recorded for this session.
+
+    See property 6 in the module docstring.
+    """
+    return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
+
+
+def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows: Rows) -> Answer:
+    """Return a transaction's outcome, and abort the transaction if it is still undecided.
+
+    OK with 1 means committed. OK with 0 means aborted, and no later `Commit` can change that.
+    TRANSACTION_NOT_FOUND means that the session no longer knows the sequence number: the
+    transaction cannot commit now, and if a part is still prepared, it never did.
+    """
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    if command.id in home.txns.commit_records:
+        return Answer(_OK, (1,))
+    rows = machine.track_changes(home, rows)
+    _, session, seq, floor = command
+    identity = command.id
+    outcome = home.sessions.check(rows, session, seq, floor, identity)
+    if isinstance(outcome, RecordedResult):
+        return Answer(_OK, (int(decode_answer(outcome.result).code is _OK),))
+    if outcome is SequenceCheck.OVER_WINDOW:  # unreachable for a prepared part; see `prepare`
+        return execution.session_rejection(machine, outcome)
+    if outcome is not SequenceCheck.FRESH or _predates_recovery(home, session, rows):
+        return Answer(Code.TRANSACTION_NOT_FOUND)
+    home.sessions.record(rows, session, seq, floor, identity, Answer(Code.ABORTED))
+    return Answer(_OK, (0,))
+
+
+def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows: Rows) -> Answer:
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not home.serves:
+        return machine.not_served(home)
+    rows = machine.track_changes(home, rows)
+    for id_ in command.ids:
+        home.txns.forget_commit(rows, id_)
+    return DONE
+
+
+# The participants
+
+
+def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    """Check and lock the keys and store the pending writes, or reject the part permanently."""
+    needed = oldest_format(command) if command.is_piece else two_phase_codec.FORMAT
+    if machine.level < needed:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    id_ = command.id
+    if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
+        return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
+    if not held.serves:
+        return machine.not_served(held)
+    rows = machine.track_changes(held, rows)
+    identity = PreparedId(command.id)
+    outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
+    if isinstance(outcome, RecordedResult):
+        return execution.replay_result(held, command, outcome, rows)
+    if outcome is not SequenceCheck.FRESH:
+        return execution.session_rejection(machine, outcome)
+    if _predates_recovery(held, command.session, rows):
+        return Answer(Code.SESSION_EXPIRED)
+    answer = _prepare_part(machine, held, command, rows)
+    execution.record_result(held, command, identity, answer, rows)
+    return answer
+
+
+def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    """Validate and store a prepared part. The result's facts are as for a `Commit`."""
+    txns, id_, writes = held.txns, command.id, command.writes
+    is_piece = command.is_piece
+    if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
+        return _LOCK_CONFLICT
+    failed_check = transactions.first_failed_check(rows, held.data_prefix, command.checks)
+    if failed_check is not None:
+        return Answer(Code.CHECK_FAILED, failed_check)
+    highest = held.highest, held.highest_deleted
+    facts: list[int] = []
+    prepared: list[PreparedWrite] = []
+    if transactions.are_puts(writes):  # these cannot fail, so no trial run is needed
+        for put in cast(transactions.Puts, writes):
+            held.highest += 1
+            facts.append(held.highest)
+            prepared.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
+    else:
+        overlay = Overlay(rows)
+        for at, write in enumerate(writes):
+            code, new = transactions.try_write(machine, held, write, overlay)
+            if code is not _OK:
+                held.highest, held.highest_deleted = highest
+                return Answer(code, (*new, at))
+            facts += new
+            prepared.append(_to_prepared_write(write, new, held.ttls.time))
+    if highest != (held.highest, held.highest_deleted):
+        held.store_versions(rows)
+    checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
+    part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece)
+    txns.add_part(rows, part)
+    held.update_fast_paths()
+    machine.parts_prepared += 1
+    return Answer(Code.OK, tuple(facts))
+
+
+def _to_prepared_write(
+    write: BatchWrite | Addition, facts: Sequence[int], now: int
+) -> PreparedWrite:
+    """Convert a write that passed its trial run to a `PreparedWrite`. `now` is the shard's time."""
+    ttl = KEEP_TTL if write.ttl_ms == KEEP_TTL_MS else write.ttl_ms or 0
+    due = now + ttl if ttl > 0 else 0
+    if isinstance(write, Addition):
+        total = -facts[1] if facts[2] else facts[1]
+        return PreparedWrite(Op.PUT, write.key, b"%d" % total, facts[0], ttl, due)
+    return PreparedWrite(write.op, write.key, write.value, facts[0], ttl, due)
+
+
+def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
+    """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
+    if machine.level < two_phase_codec.FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not held.serves:
+        return machine.not_served(held)
+    rows = machine.track_changes(held, rows)
+    part = held.txns.pop_part(rows, command.id)
+    if part is not None:
+        held.update_fast_paths()
+        ttl_starts_now = machine.level >= TTL_AT_FINISH_LEVEL
+        for write in part.writes if command.committed else ():
+            _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+        if part.is_piece and command.id in held.txns.parts:
+            return LOCKED  # the sender repeats the command for the next piece
+    return DONE
+
+
+def _apply_prepared_write(
+    held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool
+) -> None:
+    """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run.
+
+    Args:
+        ttl_starts_now: Whether the TTL starts now instead of at `Prepare`.
+    """
+    key = held.data_prefix + write.key
+    row = None if write.op is Op.PUT else rows.get(key)
+    if write.op is Op.DELETE:
+        if row is not None:
+            rows.delete(key)
+        held.add_tombstone(write.key, rows)
+        return
+    ttls = held.ttls
+    old_version = ttls.key_version(rows, write.key) if write.ttl == KEEP_TTL else 0
+    before = b"" if row is None else row[ROW_OVERHEAD_BYTES:]
+    rows.put(key, encode_row(write.version, before + write.value))
+    if write.ttl == KEEP_TTL:
+        ttls.keep_ttl(rows, write.key, old_version, write.version)
+    elif write.ttl:
+        # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
+        due = max(write.due, ttls.time + write.ttl) if ttl_starts_now else write.due
+        ttls.set_ttl(rows, write.key, write.version, write.ttl, due)

@@ -1,0 +1,99 @@
+"""The RPC service for reads and writes with `consistency="one"`."""
+
+from functools import partial
+from typing import Final
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
+from shardkv.group.server.service import INVALID_ARGUMENT
+from shardkv.node.hinted_handoff.queue import HintedWriteQueue
+from shardkv.protocol.admin import Empty, rpc_handler
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
+from shardkv.protocol.hinted_handoff import (
+    HINT,
+    HINT_2,
+    HINT_STATUS,
+    HintedOp,
+    HintedReply,
+    HintedRequest,
+    HintedStatus,
+    HintQueueStatus,
+    decode_hinted_request,
+    encode_hinted_reply,
+)
+from shardkv.protocol.kv import BadFrame
+
+REPLY_MARGIN_SECONDS: Final = 0.2
+"""The part of the caller's timeout that is reserved for sending the response."""
+
+
+class HintedHandoffService:
+    """The handlers for the methods in `protocol/hinted_handoff.py`."""
+
+    def __init__(self, hint_queue: HintedWriteQueue) -> None:
+        self._hint_queue = hint_queue
+
+    def serve(self, transport: Transport) -> None:
+        for method in (HINT, HINT_2):
+            transport.serve(method, partial(self.handle_request, method=method))
+        transport.serve(HINT_STATUS, rpc_handler(Empty, self.status))
+
+    async def status(self, _: Empty) -> HintQueueStatus:
+        """Describe this node's hinted writes."""
+        self._refuse_if_stopping()
+        return self._hint_queue.status()
+
+    async def handle_request(self, body: bytes, method: str = HINT) -> bytes:
+        """Read or write one key."""
+        self._refuse_if_stopping()
+        try:
+            request = decode_hinted_request(body, method)
+        except BadFrame as error:
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        reply = await self._build_reply(request)
+        return encode_hinted_reply(reply._replace(node=self._hint_queue.node), method)
+
+    def _refuse_if_stopping(self) -> None:
+        """Reject calls during shutdown.
+
+        Clients of every version try another node when they receive UNAVAILABLE.
+        """
+        if self._hint_queue.is_stopping:
+            raise Refused("UNAVAILABLE", f"{self._hint_queue.node} is shutting down")
+
+    async def _build_reply(self, request: HintedRequest) -> HintedReply:
+        op, key, value, wait_ms, own_base, stamp = request
+        seconds = max(wait_ms / 1000 - REPLY_MARGIN_SECONDS, wait_ms / 2000)
+        try:
+            reply = await self.execute(op, key, value, seconds, own_base, stamp)
+        except InvalidArgument as error:
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        except OutcomeUnknown as error:
+            return HintedReply(HintedStatus.UNKNOWN, reason=str(error))
+        except ShardKVError as error:
+            self._refuse_if_stopping()  # the write was not applied, so another node may accept it
+            return HintedReply(HintedStatus.REFUSED, reason=str(error))
+        return reply or HintedReply(HintedStatus.NOT_HERE)
+
+    async def execute(
+        self,
+        op: HintedOp,
+        key: bytes,
+        value: bytes | None,
+        seconds: float,
+        own_base: BaseVersion = NO_BASE,
+        stamp: WriteStamp = NO_STAMP,
+    ) -> HintedReply | None:
+        """Execute a request on this node, like `HintNodes.request`.
+
+        HTTP and typed gRPC requests call this directly.
+        """
+        hint_queue = self._hint_queue
+        if op is HintedOp.PEEK:
+            return hint_queue.peek(key, stamp)
+        if not hint_queue.covers(key):
+            return None
+        if op is HintedOp.GET:
+            return await hint_queue.read(key, seconds, stamp)
+        return await hint_queue.write(key, value, seconds, own_base, stamp)

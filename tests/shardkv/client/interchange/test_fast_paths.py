@@ -1,0 +1,99 @@
+"""Tests that the fast paths for common rows give the same results as the general code."""
+
+import io
+import json
+from collections.abc import Callable, Iterator
+from itertools import product
+from typing import Any
+
+import pytest
+
+from shardkv.client.interchange import csv_escapes, native, source
+from shardkv.client.interchange.json_scanner import Scanner
+from shardkv.client.interchange.omissions import is_plain
+from shardkv.client.interchange.rows import ImportOptions, MalformedFile
+from shardkv.client.interchange.writers import CsvWriter, JsonLinesWriter
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.files import HEAD, HIDDEN
+from shardkv.protocol.redis_segments import NODE, TREE_HEAD
+from shardkv.util.text import text_fields
+
+PIECES = [bytes([byte]) for byte in b"a1 \t\r\n\0\x7f\"',;=+-@\\\xff"] + ["é".encode(), b""]
+TEXTS = [a + b + c for a, b, c in product(PIECES, PIECES, [b"", b"=", b"x"])]
+
+
+def rows() -> Iterator[tuple[bytes, bytes]]:
+    for text in TEXTS:
+        yield from ((text or b"k", b"v"), (b"k", text), (b"1", text))
+
+
+def test_csv_rows_are_written_as_by_the_general_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    fast = [CsvWriter().row(*row, None) for row in rows()]
+    monkeypatch.setattr(csv_escapes, "is_harmless", lambda cell: None)
+
+    assert fast == [CsvWriter().row(*row, None) for row in rows()]
+
+
+def test_json_rows_are_written_as_by_the_standard_library() -> None:
+    for (key, value), ttl in product(rows(), (None, 0.001, 1e6 / 3)):
+        fields: dict[str, Any] = text_fields("key", key) | text_fields("value", value)
+        record = fields if ttl is None else fields | {"ttl": ttl}
+
+        assert JsonLinesWriter().row(key, value, ttl) == compact(record)
+
+
+@pytest.mark.parametrize("version", [3, True, 3.0, "3", None])
+def test_the_canonical_line_is_that_of_the_standard_library(version: object) -> None:
+    for text in ("", 'é"\\\n\ud800', 7, None):
+        fields = {"key": "k", "value": text, "version": version}
+
+        assert native.canonical_line(fields) == compact(fields)
+        assert native.canonical_line(dict(reversed(fields.items()))) == compact(fields)
+
+
+def compact(fields: dict[str, Any]) -> bytes:
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+
+
+def outcome(read: Callable[[], object]) -> object:
+    try:
+        return read()
+    except MalformedFile as error:
+        return str(error)
+
+
+def read_json(text: str, prefix: bytes = b"") -> object:
+    warnings: list[str] = []
+    file, options = io.BytesIO(text.encode()), ImportOptions(format="jsonl")
+    found = source.Source(file, "rows", prefix, options, warnings.append)
+    return [*found], found.duplicates, warnings
+
+
+def test_json_records_are_read_as_by_the_general_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = ['"a"', '""', '"\\ud800"', '"\\u00e9\\n"', "1.50", "-0", "null", "NaN", "[1]", "{}"]
+    records = [f'{{"key": {key},\n"value":{value}}}' for key, value in product(values, values)]
+    records += [f'{{"key":"k","value":"v","ttl":{ttl}}}' for ttl in (*values, '"5"', "1e1")]
+    records += ['{"key":"k","value":"v","value":"w"}', '{"value":"v","key":"k"}', "{}", '"ab"', "1"]
+    records += ['[["key","k"],["value","v"]]', '{"key":"k","value":"v","x":"y"}', '{"key":"k"']
+    last = '{"key":"last","value":"v"}'
+    files = [form % (each, last) for each in records for form in ("%s\n%s", "[%s,\n%s]")]
+    files.append("\n".join([last] * 3000))  # Some records cross the end of the scanner's buffer.
+
+    fast = [outcome(lambda text=text: read_json(text)) for text in files]
+    monkeypatch.setattr(Scanner, "flat_object", lambda *_: None)
+
+    assert fast == [outcome(lambda text=text: read_json(text)) for text in files]
+
+
+def test_the_prefix_counts_toward_the_length_of_a_plain_key() -> None:
+    record = json.dumps({"key": "k" * (KEY_BYTES_MAX - 1), "value": "v"})
+
+    read_json(record, b"p")
+    with pytest.raises(MalformedFile, match="with the prefix"):
+        read_json(record, b"pp")
+
+
+def test_rows_that_a_feature_may_own_are_not_plain() -> None:
+    assert is_plain(b"{user}/1", b"\xc1\xff")
+    assert not any(is_plain(b"k", value) for value in (HEAD, TREE_HEAD, NODE))
+    assert not any(is_plain(key, b"") for key in (HIDDEN + b"x", b"{a}/list/" + b"0" * 16))

@@ -1,0 +1,123 @@
+"""The cost of range reads on a replica, and their behavior around locked keys."""
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from labrpc.sim.loop import run
+from shardkv.group.server import ranges
+from shardkv.group.server.ranges import EntryMerge, serve_count, serve_range
+from shardkv.group.statemachine.rows import encode_row
+from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
+from shardkv.protocol.ranges import (
+    Bounds,
+    CountReply,
+    RangeFrame,
+    decode_count_reply,
+    encode_count_reply,
+)
+from shardkv.types import LOCKED, Version
+from tests.support.stores import S0, A, Group, configures, put
+
+
+class CountingReader:
+    """A map that counts the rows that are read from it."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self.keys, self.rows_read = sorted(keys), 0
+
+    def get(self, key: bytes) -> bytes | None:
+        raise AssertionError("a listing reads only ranges")
+
+    def range(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for key in reversed(self.keys) if reverse else self.keys:
+            if lo <= key < hi:
+                self.rows_read += 1
+                yield key, encode_row(1, b"")
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_large_subtree_is_skipped_by_a_seek(reverse: bool) -> None:
+    reader = CountingReader([b"0a", b"0c", *[b"0b/%05d" % n for n in range(5000)]])
+    merge = EntryMerge(reader, [(b"0", b"1")], Bounds(reverse=reverse, delimiter=b"/"), skip=1)
+    names = [row.key for row in merge.take_page(10, 10**6, values=False)]
+    assert names == sorted([b"a", b"b/", b"c"], reverse=reverse)
+    assert merge.has_more(0) is False
+    assert reader.rows_read <= 3 + ranges.SEEK_ROWS
+
+
+def test_a_page_ends_when_its_scan_budget_is_used() -> None:
+    reader = CountingReader([b"0%04d/%d" % (n, m) for n in range(1000) for m in range(7)])
+    merge = EntryMerge(reader, [(b"0", b"1")], Bounds(delimiter=b"/"), skip=1)
+    assert 0 < len(merge.take_page(1000, 10**6, values=False)) < 1000
+    assert merge.has_more(0) is True
+    assert reader.rows_read <= ranges.SCAN_ROWS_MAX + ranges.SEEK_ROWS
+
+
+def replica_with(*keys: bytes) -> Any:
+    """Return a server whose replica is fresh enough for a stale read and has keys in one shard."""
+    group = Group(A)
+    for configure in configures([A] * 4):
+        group.apply(configure)
+    session = group.open()
+    for seq, key in enumerate(keys, 1):
+        group.apply(put(session, seq, key, b"v", floor=seq))
+    return SimpleNamespace(
+        machine=group.machine,
+        incoming=None,
+        refresh_config=lambda number: None,
+        replica=SimpleNamespace(
+            age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)
+        ),
+        rsm=SimpleNamespace(stop_reason=None),
+    )
+
+
+def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> RangeFrame:
+    cursors = (ShardCursor(S0, after, NO_MARK),)
+    return RangeFrame(ListFrame(A, 1, True, 1000, prefix, False, 100, 10**6, cursors), bounds)
+
+
+def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
+    server = replica_with(b"a", b"b", b"d", b"f", b"g")
+    server.machine.shards[S0].txns.write_locks = {b"c": None, b"e": None}
+    backward = Bounds(reverse=True)
+    page = run(serve_range(server, frame(backward)))
+    assert [row.key for row in page.rows] == [b"g", b"f"] and page.parts == (ShardPage(3, True),)
+    assert run(serve_range(server, frame(backward, b"f"))).parts == (LOCKED,)
+
+    step = run(serve_count(server, frame(Bounds())))
+    assert (step.keys, step.page.rows[0].key, step.page.parts) == (2, b"b", (ShardPage(3, True),))
+    step = run(serve_count(server, frame(Bounds(), b"b")))
+    assert (step.keys, step.page.parts) == (0, (LOCKED,))
+    assert run(serve_count(server, frame(Bounds(start=b"f")))).keys == 2
+
+
+def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 2)
+    step = run(serve_count(replica_with(b"a", b"b", b"c"), frame(Bounds())))
+    assert (step.keys, step.page.parts) == (2, (ShardPage(3, True),))
+    assert decode_count_reply(encode_count_reply(step)) == step
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> None:
+    server = replica_with(b"a", b"web/1", b"z")
+    wide = Bounds(b"", b"\xff", reverse)
+    page = run(serve_range(server, frame(wide, b"zz" if reverse else b"", b"web/")))
+    assert [row.key for row in page.rows] == [b"web/1"]
+    assert run(serve_count(server, frame(Bounds(b"", b"\xff"), b"", b"web/"))).keys == 1
+
+
+@pytest.mark.parametrize(("more", "rows"), [(True, 0), (False, 1)])
+def test_a_count_has_a_cursor_exactly_if_a_shard_is_unfinished(more: bool, rows: int) -> None:
+    cursor = (ListEntry(b"a", Version(1)),) * rows
+    page = ListReply(Status.ANSWERED, 1, 1, (ShardPage(3, more),), cursor)
+    with pytest.raises(BadFrame, match="one cursor"):
+        decode_count_reply(encode_count_reply(CountReply(page, 1)))
