@@ -67,7 +67,7 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import Chunk, Configure, Drop, Freeze, Install, cursor_counter
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import Answer, Code, CopyId
+from shardkv.types import Answer, Code, TransferId
 
 FREEZE: Final = "ShardGrp.FreezeShard"
 INSTALL: Final = "ShardGrp.InstallShard"
@@ -228,7 +228,7 @@ class ShardGrp(Measured):
         machine, shard = self.group.machine, request.shard
         record = machine.record(shard)
         if record.phase is Phase.MOVING and record.number == number:
-            await self._submit(encode(Freeze(shard, number, record.copy_id)))
+            await self._submit(encode(Freeze(shard, number, record.transfer_id)))
         chunks: list[bytes] = []
         cursor = b""
         while True:
@@ -255,14 +255,14 @@ class ShardGrp(Measured):
         )
 
     async def _install(self, request: Request, number: ConfigNumber) -> Reply:
-        shard, copy_id, end = request.shard, CopyId(0), 0
+        shard, transfer_id, end = request.shard, TransferId(0), 0
         commands: list[bytes] = []
         for data in request.chunks:
             chunk = decode(data)
             assert isinstance(chunk, Chunk) and (chunk.shard, chunk.number) == (shard, number)
-            copy_id, end = chunk.copy_id, cursor_counter(chunk.next_cursor) or 0
+            transfer_id, end = chunk.transfer_id, cursor_counter(chunk.next_cursor) or 0
             commands.append(data)
-        commands.append(encode(Install(shard, number, copy_id, end)))
+        commands.append(encode(Install(shard, number, transfer_id, end)))
         answers = [await self._submit(command) for command in commands]
         if self.group.machine.has_taken_over(shard, number):
             return Reply(Status.OK, number)

@@ -134,19 +134,18 @@ if TYPE_CHECKING:
         BatchOperation,
         Delete,
         Keep,
+        KeyVersion,
         Living,
         Put,
         Row,
         RowWithTtl,
     )
-    from shardkv.types import Version as KeyVersion
     from shardkv.util.pem import Pem
 
 # Type checkers read only literal additions to `__all__`, and the imports above.
 __all__: list[str] = []
 _ORIGINS: dict[str, str] = {}
 """The module that provides each exported name at run time."""
-_NAME_IN_MODULE = {"KeyVersion": "Version"}
 
 
 def _provided_by(module: str) -> None:
@@ -243,7 +242,7 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
         if name in _MODULES or name in _PACKAGES:
             return _load_and_bind(f"shardkv.{name}")
         if name in _ORIGINS:
-            return getattr(_load_and_bind(_ORIGINS[name]), _NAME_IN_MODULE.get(name, name))
+            return getattr(_load_and_bind(_ORIGINS[name]), name)
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
 
 
@@ -255,10 +254,9 @@ def _load_and_bind(module: str) -> object:
     """
     loaded = _load(module)
     for name, provider in _ORIGINS.items():
-        attribute = _NAME_IN_MODULE.get(name, name)
         available = getattr(_sys.modules.get(provider), "__dict__", {})
-        if attribute in available:
-            globals().setdefault(name, available[attribute])  # The program may have patched it.
+        if name in available:
+            globals().setdefault(name, available[name])  # The program may have patched it.
     return loaded
 
 

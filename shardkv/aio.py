@@ -329,7 +329,7 @@ async def connected(
         timeout=timeout,
         cluster=found.cluster,
         nodes=lambda: controller.endpoints,
-        questions=new_transport,
+        new_transport=new_transport,
         clock=awake_or_asleep,
     )
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 
 class Change(NamedTuple):
@@ -16,7 +16,7 @@ class Change(NamedTuple):
 
     key: bytes
     value: bytes | None
-    version: Version
+    version: KeyVersion
 
 
 class Holder(NamedTuple):

@@ -72,7 +72,7 @@ from shardkv.limits import (
     TTL_SECONDS_MIN,
     VALUE_BYTES_MAX,
 )
-from shardkv.types import LOCKED, Answer, Code, Version
+from shardkv.types import LOCKED, Answer, Code, KeyVersion
 
 
 def format_seconds(seconds: int | float) -> str:
@@ -296,7 +296,7 @@ class VersionMismatch(ShardKVError):
         version: The key's current version, or 0 if the key does not exist.
     """
 
-    def __init__(self, version: Version) -> None:
+    def __init__(self, version: KeyVersion) -> None:
         super().__init__(
             f"the key is at version {version}" if version else "the key is absent (version 0)"
         )
@@ -311,7 +311,7 @@ class CheckFailed(ShardKVError):
         version: The current version of the checked key, or 0 if the key does not exist.
     """
 
-    def __init__(self, check: int, version: Version) -> None:
+    def __init__(self, check: int, version: KeyVersion) -> None:
         state = f"at version {version}" if version else "absent (version 0)"
         super().__init__(f"check {check} of the transaction failed: its key is {state}")
         self.check, self.version = check, version
@@ -616,9 +616,9 @@ class WindowFull(SessionError):
 class StepRefused(ShardKVError):
     """A configuration or migration step does not match the group's state. Nothing was changed."""
 
-    def __init__(self, code: Code, facts: tuple[int, ...]) -> None:
-        super().__init__(f"step rejected: {code.name} {facts}")
-        self.code, self.facts = code, facts
+    def __init__(self, code: Code, details: tuple[int, ...]) -> None:
+        super().__init__(f"step rejected: {code.name} {details}")
+        self.code, self.details = code, details
 
 
 class PermissionDenied(ShardKVError):
@@ -697,23 +697,23 @@ OF_AN_OPERATION: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError | None:
     """Return the exception for a response from `group` about `shard`, or None if it is OK.
 
-    `types.Code` documents the `facts` of each code.
+    `types.Code` documents the `details` of each code.
     """
-    code, facts = answer
+    code, details = answer
     match code:
         case Code.OK:
             return None
         case Code.VERSION_MISMATCH:
-            version, *operation = facts
-            return _with_operation(VersionMismatch(Version(version)), operation)
+            version, *operation = details
+            return _with_operation(VersionMismatch(KeyVersion(version)), operation)
         case Code.VALUE_TOO_LONG:
-            size, *operation = facts
+            size, *operation = details
             return _with_operation(ValueTooLong(size), operation)
         case Code.CHECK_FAILED:
-            check, version, *_ = facts
-            return CheckFailed(check, Version(version))
+            check, version, *_ = details
+            return CheckFailed(check, KeyVersion(version))
         case Code.NOT_A_NUMBER:
-            return _with_operation(NotANumber(), facts)
+            return _with_operation(NotANumber(), details)
         case Code.IDEMPOTENCY_KEY_REUSED:
             return IdempotencyKeyReused()
         case Code.TOO_MANY_IDEMPOTENCY_KEYS:
@@ -748,7 +748,7 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.WRONG_GROUP:
             return WrongGroup(shard, group, ConfigNumber(answer.config_number))
         case Code.NOT_READY:
-            number, source, *_ = facts
+            number, source, *_ = details
             return ShardNotReady(shard, group, ConfigNumber(number), GroupId(source))
         case Code.SHARD_NOT_LOCAL:
             return WrongGroup(ShardId(answer.shard), group, ConfigNumber(0))
@@ -762,13 +762,13 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             | Code.MIGRATION_IN_PROGRESS
             | Code.TRANSFER_MISMATCH
         ):
-            return StepRefused(code, facts)
+            return StepRefused(code, details)
 
 
-def _with_operation(error: ShardKVError, facts: Sequence[int]) -> ShardKVError:
+def _with_operation(error: ShardKVError, details: Sequence[int]) -> ShardKVError:
     """Record which operation of a batch or transaction was rejected, if the response says so."""
-    if facts:
-        error.operation, *_ = facts
+    if details:
+        error.operation, *_ = details
     return error
 
 

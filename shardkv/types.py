@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, NewType, TypeAlias
 
 import msgpack
 
-Version = NewType("Version", int)
+KeyVersion = NewType("KeyVersion", int)
 """The version of a key: 0 while the key does not exist, and higher after each write.
 
 Versions may skip numbers. A key never has the same version for two different writes.
@@ -21,7 +21,7 @@ IDs start at 1 and are never reused.
 """
 Generation = NewType("Generation", int)
 """The log index at which a shard's transfer into this group started. Unique to that transfer."""
-CopyId = NewType("CopyId", int)
+TransferId = NewType("TransferId", int)
 """The ID of an outgoing shard transfer.
 
 It is the index of the source's log entry that started the transfer or, after a recovery, a number
@@ -30,7 +30,7 @@ change log row. A restarted transfer gets a new ID.
 """
 
 NO_GENERATION: Final = Generation(0)
-NO_COPY: Final = CopyId(0)
+NO_TRANSFER: Final = TransferId(0)
 
 
 class Row(NamedTuple):
@@ -42,16 +42,16 @@ class Row(NamedTuple):
     """
 
     value: bytes | None
-    version: Version
+    version: KeyVersion
 
 
-ABSENT: Final = Row(None, Version(0))
+ABSENT: Final = Row(None, KeyVersion(0))
 
 
 class Code(IntEnum):
     """A response code. Codes are stored in sessions and sent to clients, so they never change.
 
-    The comment on each code lists the contents of `Answer.facts`.
+    The comment on each code lists the contents of `Answer.details`.
     """
 
     OK = 0  # (key's version) | (one version per batch operation; 0 for a delete)
@@ -98,31 +98,31 @@ class Answer(NamedTuple):
     """A group's response to one command: a code and a few integers, small enough to record."""
 
     code: Code
-    facts: tuple[int, ...] = ()
+    details: tuple[int, ...] = ()
 
     @property
     def session(self) -> SessionId:
         """The session that `OpenSession` opened."""
-        return SessionId(self.facts[0])
+        return SessionId(self.details[0])
 
     @property
     def config_number(self) -> int:
         """The group's configuration, in a routing error or a rejected migration step."""
-        return self.facts[0]
+        return self.details[0]
 
     @property
     def limit(self) -> int:
         """The limit on sessions, requests in flight or idempotency keys that was reached."""
-        return self.facts[0]
+        return self.details[0]
 
     @property
     def shard(self) -> int:
         """The shard that `SHARD_NOT_LOCAL` names."""
-        return self.facts[0]
+        return self.details[0]
 
     def encode(self) -> bytes:
-        """Encode as the msgpack array `[code, fact, ...]`. See `command_codec.decode_answer`."""
-        data: bytes = msgpack.packb((self.code, *self.facts))
+        """Encode as the msgpack array `[code, detail, ...]`. See `command_codec.decode_answer`."""
+        data: bytes = msgpack.packb((self.code, *self.details))
         return data
 
 
@@ -145,7 +145,7 @@ class RowWithTtl(NamedTuple):
     """
 
     value: bytes | None
-    version: Version
+    version: KeyVersion
     remaining: float | None
 
 

@@ -82,6 +82,7 @@ from shardkv.protocol.commands import (
     HintedWrite,
     IdempotencyKey,
     Install,
+    MigrationStep,
     Mutation,
     Op,
     OpenSession,
@@ -90,12 +91,11 @@ from shardkv.protocol.commands import (
     RecoverMigration,
     ResolveOutcome,
     RestartTransfer,
-    ShardStep,
     Transaction,
     WithShardTimes,
 )
 from shardkv.routing import SlotRouting
-from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
+from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from simulator.history import Kind, Operation
 from simulator.observer import Observer
 from simulator.recovered_groups import KeyTimeline, OracleState, RecoveryOracle, State, TrackedGroup
@@ -283,7 +283,7 @@ class StoreInvariants:
             group.answers[index, at] = answer
             if hinted and isinstance(decoded, Mutation) and answer.code is Code.VERSION_MISMATCH:
                 # A hinted write's condition is more than a version, so W3 checks it, not C12.
-                decoded = decoded._replace(if_version=Version(-1))
+                decoded = decoded._replace(if_version=KeyVersion(-1))
             self._check_write(machine, index, decoded, record, answer, written, before, after)
             if type(decoded) is Batch:
                 self.waits.update(machine.gid, machine.config_number, machine.migrating)
@@ -444,7 +444,7 @@ class StoreInvariants:
             if not (answer == first or answer.code in _SESSION_ERRORS):
                 self.observer.fail("C5", f"{what} returned {answer}, but originally {first}")
             return answer
-        if len(gone) != (answer.facts[0] if answer.code is Code.OK else 0):
+        if len(gone) != (answer.details[0] if answer.code is Code.OK else 0):
             self.observer.fail("C4", f"{what} returned {answer}, but deleted {len(gone)} keys")
         if answer.code is Code.OK:
             self.record_answer(request, answer, gid, index)
@@ -647,7 +647,7 @@ class StoreInvariants:
     ) -> None:
         frozen = self._hash_shard(machine, shard, rows)
         if machine.is_named:  # otherwise the transfer must be renewed first
-            self._frozen[shard, machine.config_number, machine.record(shard).copy_id] = frozen
+            self._frozen[shard, machine.config_number, machine.record(shard).transfer_id] = frozen
         if frozen != self._last_frozen[shard]:
             self.observer.fail(
                 "S3", f"group {machine.gid}: shard {shard} changed while it was {was.name}"
@@ -699,7 +699,7 @@ class StoreInvariants:
     def _check_step(
         self,
         machine: "WatchedMachine",
-        step: ShardStep,
+        step: MigrationStep,
         before: ShardRecord,
         answer: Answer,
         rows: Reader,
@@ -718,7 +718,7 @@ class StoreInvariants:
             )
         if isinstance(step, Install):
             self.on_step("installs", gid)
-            frozen = self._frozen.get((shard, step.number, step.copy_id))
+            frozen = self._frozen.get((shard, step.number, step.transfer_id))
             if not (frozen is not None and frozen.gid == before.peer):
                 self.observer.fail(
                     "S2",
@@ -750,10 +750,10 @@ class StoreInvariants:
             if not step.arriving:
                 self._stop_serving(gid, shard)
                 frozen = self._hash_shard(machine, shard, rows)
-                self._frozen[shard, step.number, after.copy_id] = frozen
+                self._frozen[shard, step.number, after.transfer_id] = frozen
         elif isinstance(step, RestartTransfer):
             self.on_step("restarts", gid)
-            self.observer.trace(f"g{gid} restarts shard={shard} copy={after.copy_id}")
+            self.observer.trace(f"g{gid} restarts shard={shard} copy={after.transfer_id}")
             self.observer.probe("copy restarted")
         else:
             self.on_step("drops", gid)
@@ -770,13 +770,13 @@ class StoreInvariants:
     ) -> None:
         if answer.code is Code.OK and machine.is_named:
             counter = self._counters[opening.shard]
-            if not (answer.facts[0] > counter):
+            if not (answer.details[0] > counter):
                 self.observer.fail(
                     "S4",
-                    f"group {machine.gid}: session {answer.facts[0]} of shard {opening.shard} "
+                    f"group {machine.gid}: session {answer.details[0]} of shard {opening.shard} "
                     f"was opened after session {counter}",
                 )
-            self._counters[opening.shard] = answer.facts[0]
+            self._counters[opening.shard] = answer.details[0]
 
     def _check_write(
         self,
@@ -907,7 +907,7 @@ class StoreInvariants:
         writes, done = _writes(write), answer.code is Code.OK
         rows = zip(keys, before, strict=True)
         stood = {key: 0 if row is None else row_version(key, row) for key, row in rows}
-        last = len(writes) - 1 if done else answer.facts[-1] if isinstance(write, Batch) else 0
+        last = len(writes) - 1 if done else answer.details[-1] if isinstance(write, Batch) else 0
         for at in range(last + 1):
             key, named = keys[at], writes[at].if_version
             version = stood.pop(key, None)
@@ -915,14 +915,14 @@ class StoreInvariants:
                 continue  # the rejected batch wrote this key earlier, so its version is unspecified
             met = named in (None, version)
             refused = at == last and answer.code is Code.VERSION_MISMATCH
-            if met == refused or (refused and answer.facts[0] != version):
+            if met == refused or (refused and answer.details[0] != version):
                 self.observer.fail(
                     "C12",
                     f"group {gid}: {write} returned {answer} at index {index}, but {key!r} had "
                     f"version {version}",
                 )
             if done:
-                stood[key] = answer.facts[at]
+                stood[key] = answer.details[at]
 
     def _check_batch(
         self,
@@ -945,11 +945,11 @@ class StoreInvariants:
                 values[key] = None if one.op is Op.DELETE else one.value
                 if one.op is Op.APPEND:
                     values[key] = old + one.value
-                versions[key] = answer.facts[at]
+                versions[key] = answer.details[at]
             self.observer.probe("batch done")
         else:
             self.observer.probe("batch refused")
-            if answer.facts[-1] > 0:
+            if answer.details[-1] > 0:
                 self.observer.probe("batch refused in the middle")
         for key, row in zip(keys, after, strict=True):
             found = (None, 0) if row is None else tuple(decode_row(key, row))

@@ -154,7 +154,7 @@ class TransactionMap:
         if record.done:
             self._fail("X2", f"{what} was prepared after it committed")
         record.participants[shard] = None
-        versions = dict(versions_of(writes, answer.facts))
+        versions = dict(versions_of(writes, answer.details))
         place = id_, shard, min(each.key for each in (*checks, *writes))
         self.parts[place] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
 
@@ -233,7 +233,7 @@ class TransactionMap:
         """Check the home shard's response to a query for a transaction's outcome."""
         what = f"a query for its outcome returned {answer}"
         if answer.code is Code.OK:
-            self._record_decision(id_, answer.facts[0] == 1, what)
+            self._record_decision(id_, answer.details[0] == 1, what)
         elif (
             answer.code is Code.TRANSACTION_NOT_FOUND
             and self.decision(id_)
@@ -286,9 +286,9 @@ class TransactionMap:
         )
 
 
-def versions_of(writes: Sequence[Write], facts: Sequence[int]) -> Iterator[tuple[bytes, int]]:
+def versions_of(writes: Sequence[Write], details: Sequence[int]) -> Iterator[tuple[bytes, int]]:
     """Yield the version that each write gives its key. The last write to a key wins."""
     at = 0
     for write in writes:
-        yield write.key, facts[at]
+        yield write.key, details[at]
         at += 3 if isinstance(write, Addition) else 1

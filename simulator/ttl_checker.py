@@ -46,7 +46,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
+from shardkv.types import DONE, LOCKED, Answer, Code, KeyVersion, Put
 from simulator.cluster import SimCluster, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.store_invariants import WatchedMachine
@@ -287,7 +287,7 @@ class TtlMachine(WatchedMachine):
         made = self.parts_prepared
         answer = super()._apply_to_shard(held, command, rows)
         if self._first and self._timestamp is not None and self.parts_prepared > made:
-            versions = dict(versions_of(command.writes, answer.facts))
+            versions = dict(versions_of(command.writes, answer.details))
             lives = [(one.key, versions[one.key], one.ttl_ms) for one in command.writes]
             timed = [(key, version, ttl) for key, version, ttl in lives if ttl]
             self.checker.on_prepare(held.id, command.id, self._timestamp, timed)
@@ -311,7 +311,7 @@ class TtlMachine(WatchedMachine):
             ttls = command.ttls or (None,) * len(command.keys)
             for at, ((key, named), ttl) in enumerate(zip(command.keys, ttls, strict=True)):
                 version = named or _version(rows, held, key)
-                if answer.code is Code.OK and at in answer.facts:
+                if answer.code is Code.OK and at in answer.details:
                     continue
                 if not command.ttls and answer.code is Code.OK:
                     self._check_renewal(held, key, version, rows)
@@ -402,7 +402,7 @@ class TtlWorkload:
         self._ttls, self._check_deadline = ttls, in_time
         self._stopping = False
         self.done = self._written = 0
-        self._seen: dict[bytes, Version] = {}
+        self._seen: dict[bytes, KeyVersion] = {}
 
     def stop(self) -> None:
         self._stopping = True

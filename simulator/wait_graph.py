@@ -154,8 +154,8 @@ def _can_serve_pull(source: TransferSource, request: PullRequest) -> bool:
     return (
         record.phase in _OUTGOING
         and record.number == request.number
-        and record.copy_id >= request.copy_id
-        and (source.machine.is_named or is_renewed(record.copy_id))
+        and record.transfer_id >= request.transfer_id
+        and (source.machine.is_named or is_renewed(record.transfer_id))
     )
 
 

@@ -14,7 +14,7 @@ from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.coordination import Change
 from shardkv.errors import Closed
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker
 from simulator.observer import InvariantBroken, Observer
@@ -43,7 +43,7 @@ class Watcher:
     ) -> None:
         self.key = key
         self.prefix = prefix if key is None else b""
-        self.versions: dict[bytes, Version] = {}
+        self.versions: dict[bytes, KeyVersion] = {}
         self.changes = 0
         self._clerk = clerk
         self._pause = pause
@@ -60,7 +60,7 @@ class Watcher:
         except Closed:
             return
 
-    def expected(self, stored: Mapping[bytes, Version]) -> dict[bytes, Version]:
+    def expected(self, stored: Mapping[bytes, KeyVersion]) -> dict[bytes, KeyVersion]:
         """Return the part of the store's contents that this watcher should have seen."""
         key, prefix = self.key, self.prefix
         return {k: v for k, v in stored.items() if key in (None, k) and k.startswith(prefix)}
@@ -68,7 +68,7 @@ class Watcher:
     def _apply_events(self, changes: Sequence[Change]) -> None:
         for change in changes:
             self.changes += 1
-            known = self.versions.pop(change.key, Version(0))
+            known = self.versions.pop(change.key, KeyVersion(0))
             if change.value is not None:
                 if change.version < known:
                     raise InvariantBroken(

@@ -29,7 +29,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey
-from shardkv.types import Append, BatchOperation, Delete, Put, Version
+from shardkv.types import Append, BatchOperation, Delete, KeyVersion, Put
 from simulator.history import History, Kind, Operation
 from simulator.observer import InvariantBroken
 from simulator.store_invariants import StoreInvariants
@@ -262,7 +262,7 @@ class Workload:
                 return operations
             except DEFINITE_FAILURES:
                 happened = False
-                versions = [Version(0)] * len(batch)
+                versions = [KeyVersion(0)] * len(batch)
             else:
                 happened = True
             for operation, version in zip(operations, versions, strict=True):

@@ -21,9 +21,8 @@ from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.transactions import Version as VersionCheck
-from shardkv.types import Append, BatchOperation, Delete, Keep, Version
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
+from shardkv.types import Append, BatchOperation, Delete, Keep, KeyVersion
 from shardkv.util.text import quoted, shown, unescaped
 
 if TYPE_CHECKING:
@@ -100,11 +99,11 @@ class FencedClerk:
         idempotency_key: bytes | None = None,
         once: bytes | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.put(key, value, ttl=ttl, if_version=if_version, timeout=timeout)
 
-    async def _put_each(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Sequence[Version]:
+    async def _put_each(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Sequence[KeyVersion]:
         return await gather_all(self.put(key, value, ttl=ttl) for key, value, ttl in rows)
 
     async def append(
@@ -115,7 +114,7 @@ class FencedClerk:
         ttl: float | Keep | None = None,
         idempotency_key: bytes | None = None,
         once: bytes | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.append(key, value, ttl=ttl)
 
@@ -136,7 +135,7 @@ class FencedClerk:
         existed = dict.fromkeys(keys, False)
         for key in existed:
             try:
-                await self._fenced.txn([VersionCheck(key)], [Delete(key)])
+                await self._fenced.txn([Version(key)], [Delete(key)])
             except CheckFailed:
                 continue
             except ShardKVError as error:
@@ -181,9 +180,9 @@ class FencedClerk:
         if value is not None:
             return HintedWriteResult(await self.put(key, value))
         await self.delete(key)
-        return HintedWriteResult(Version(0))
+        return HintedWriteResult(KeyVersion(0))
 
-    async def merge(self, *arguments: Any, **named: Any) -> Version:
+    async def merge(self, *arguments: Any, **named: Any) -> KeyVersion:
         return await merge(self._fenced.txn, *arguments, **named)
 
     async def batch(
@@ -192,7 +191,7 @@ class FencedClerk:
         *,
         idempotency_key: bytes | None = None,
         once: bytes | None = None,
-    ) -> Sequence[Version]:
+    ) -> Sequence[KeyVersion]:
         _reject_idempotency_key(idempotency_key, once)
         return await self._fenced.batch(operations)
 
@@ -231,7 +230,7 @@ class FencedClerk:
         return Lease(cast("Clerk", self), lease_seconds(ttl))
 
     async def renew_ttls(
-        self, keys: Mapping[bytes, Version], timeout: float | None
+        self, keys: Mapping[bytes, KeyVersion], timeout: float | None
     ) -> Sequence[bytes]:
         """Renew a lease's keys without a fence. Only the versions that the lease wrote match."""
         return await self._clerk._internals.renew_ttls(keys, timeout)

@@ -267,9 +267,9 @@ async def _transfer_all(
 
 
 def _print_summary(request: Request, done: int, size: int, skipped: list[Skipped]) -> None:
-    facts = {"files": done, "bytes": size, "skipped": [str(one) for one in skipped]}
+    details = {"files": done, "bytes": size, "skipped": [str(one) for one in skipped]}
     what = "file" if done == 1 else "files"
-    print_result(request, facts, f"{done} {what}, {size} bytes\n")
+    print_result(request, details, f"{done} {what}, {size} bytes\n")
     sys.stdout.flush()
     for line in summarize_skipped(skipped):
         click.echo(f"shardkv files: {line}", err=True)

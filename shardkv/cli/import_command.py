@@ -36,7 +36,7 @@ from shardkv.client.interchange.source import Source, check_export, open_rereada
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.limits import MIB, VALUE_BYTES_MAX
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ LARGE_UPLOADS_MAX: Final = 4
 class WritableStore(Protocol):
     """The store operations that an import uses."""
 
-    async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> Version: ...
+    async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> KeyVersion: ...
 
 
 @dataclass(slots=True)
@@ -361,8 +361,8 @@ async def put_files(
 
 def _is_large_file(file: Path) -> bool:
     """Return whether a path is a regular file that is too large for a value."""
-    facts = file.stat()
-    return stat.S_ISREG(facts.st_mode) and facts.st_size > VALUE_BYTES_MAX
+    details = file.stat()
+    return stat.S_ISREG(details.st_mode) and details.st_size > VALUE_BYTES_MAX
 
 
 def read_file(file: Path) -> bytes:
@@ -375,11 +375,11 @@ def read_file(file: Path) -> bytes:
     """
     handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb") as stream:
-        facts = os.fstat(handle)
-        if not stat.S_ISREG(facts.st_mode):
+        details = os.fstat(handle)
+        if not stat.S_ISREG(details.st_mode):
             raise NothingToWrite(0, "not a regular file", str(file))
-        if facts.st_size > VALUE_BYTES_MAX:
-            raise ValueTooLong(facts.st_size)
+        if details.st_size > VALUE_BYTES_MAX:
+            raise ValueTooLong(details.st_size)
         data = stream.read(VALUE_BYTES_MAX + 1)
     if len(data) > VALUE_BYTES_MAX:
         raise ValueTooLong(len(data))

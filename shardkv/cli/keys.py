@@ -211,7 +211,7 @@ Examples:
 @click.argument("key", type=click.UNPROCESSED)
 @click.option(
     "--ttl",
-    "shows_life",
+    "shows_ttl",
     is_flag=True,
     help="Also print the remaining TTL, on standard error or as `ttl` in JSON.",
 )
@@ -227,7 +227,7 @@ Examples:
 def get(
     request: Request,
     key: str,
-    shows_life: bool,
+    shows_ttl: bool,
     shows_all: bool,
     escaped: bool,
     options: ReadOptions,
@@ -240,12 +240,12 @@ def get(
     Exits with status 1 if KEY does not exist, and 3 if no replica is fresh enough for a stale read.
     """
     name = key_bytes(key, escaped=escaped)
-    if shows_life and (options["consistency"] != "linearizable" or options["max_age"] is not None):
+    if shows_ttl and (options["consistency"] != "linearizable" or options["max_age"] is not None):
         raise click.UsageError(
             "--ttl reads from the leader and cannot be combined with --consistency"
         )
     if shows_all:
-        if shows_life or options["consistency"] != "linearizable":
+        if shows_ttl or options["consistency"] != "linearizable":
             raise click.UsageError(
                 "--all reads from the leader and cannot be combined with --consistency or --ttl"
             )
@@ -253,7 +253,7 @@ def get(
         return
 
     row: Row | RowWithTtl
-    if shows_life:
+    if shows_ttl:
         row = run_on_store(request, lambda kv: kv.get_with_ttl(name))
     else:
         row = run_on_store(request, lambda kv: kv.get_row(name, **options))

@@ -438,6 +438,6 @@ def print_json(value: object) -> None:
     sys.stdout.flush()  # A program reading `--watch` output gets each value immediately.
 
 
-def print_result(request: Request, facts: dict[str, object], text: str) -> None:
+def print_result(request: Request, details: dict[str, object], text: str) -> None:
     """Print a command's result as text or JSON."""
-    sys.stdout.write(json.dumps(facts) + "\n" if request.as_json else text)
+    sys.stdout.write(json.dumps(details) + "\n" if request.as_json else text)

@@ -673,11 +673,11 @@ def _has_valid_credential(one: User) -> bool:
 
 
 def _finish(
-    request: Request, done: _AppliedChange, facts: dict[str, object], lines: Sequence[str]
+    request: Request, done: _AppliedChange, details: dict[str, object], lines: Sequence[str]
 ) -> None:
     known, lagging = done.changed
-    facts = {**facts, "version": known.version, "lagging": list(lagging)}
-    print_result(request, facts, "".join(f"{line}\n" for line in lines))
+    details = {**details, "version": known.version, "lagging": list(lagging)}
+    print_result(request, details, "".join(f"{line}\n" for line in lines))
     if _all_operators_expire(known.table):
         _warn(
             "the operators have only expiring tokens; once these expire, you can manage users "

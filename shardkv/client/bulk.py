@@ -33,7 +33,7 @@ from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
-from shardkv.types import KEEP, Version
+from shardkv.types import KEEP, KeyVersion
 
 CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
 """The bytes that one bulk call may have in flight, so that other callers are not rejected."""
@@ -85,7 +85,7 @@ class Wave:
     def __init__(
         self,
         client: ClientInternals,
-        put: Callable[..., Awaitable[Version]],
+        put: Callable[..., Awaitable[KeyVersion]],
         rows: Iterator[PutRow],
         session: ReadSession | None,
     ) -> None:

@@ -62,7 +62,7 @@ from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, TxnResult
-from shardkv.types import Answer, Code, Keep, Row, Version
+from shardkv.types import Answer, Code, Keep, KeyVersion, Row
 
 if TYPE_CHECKING:
     from labrpc.grpc.client.blocking_pool import BlockingPool
@@ -182,7 +182,7 @@ class CallingThread:
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
         if consistency is not None and (
@@ -204,7 +204,7 @@ class CallingThread:
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         if idempotency_key is not None:
             once = check_idempotency_key(idempotency_key, once)
         return self._write(Op.APPEND, key, value, ttl, None, session, once, timeout)
@@ -258,17 +258,17 @@ class CallingThread:
         session: ReadSession | None,
         once: IdempotencyKey | str | bytes | None,
         timeout: float | None,
-    ) -> Version:
+    ) -> KeyVersion:
         if ttl is None:
             pending = build_write(
                 self._unsent, op, key, value, if_version, once, session, self._cluster
             )
-            version: Version = self._run(self._engine, pending, timeout)
+            version: KeyVersion = self._run(self._engine, pending, timeout)
             self._hints.record_write(pending.key, version, op is _DELETE)
             return version
         one, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
-            version = Version(self._transact(one, session, token, timeout).versions[0])
+            version = KeyVersion(self._transact(one, session, token, timeout).versions[0])
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise

@@ -35,9 +35,9 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
-_KeyVersion: TypeAlias = tuple[ShardId, bytes, Version]
+_KeyVersion: TypeAlias = tuple[ShardId, bytes, KeyVersion]
 
 
 class FeedResponse:
@@ -80,7 +80,7 @@ def _as_seen_by_user(row: ListEntry, prefix: bytes) -> ListEntry:
     verdict = verdict_on(row.key, row.value, prefix=prefix)
     if verdict is RowKind.USER:
         return row
-    return ListEntry(row.key, Version(0) if verdict is RowKind.INTERNAL else row.version)
+    return ListEntry(row.key, KeyVersion(0) if verdict is RowKind.INTERNAL else row.version)
 
 
 def _next_position(reply: ChangeFeedReply) -> WatchPosition | None:

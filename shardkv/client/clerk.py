@@ -93,7 +93,7 @@ from shardkv.protocol.hinted_handoff import (
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import Add, TxnCheck, TxnResult, TxnWrite
-from shardkv.types import Append, BatchOperation, Delete, Keep, Put, Row, RowWithTtl, Version
+from shardkv.types import Append, BatchOperation, Delete, Keep, KeyVersion, Put, Row, RowWithTtl
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class Store(metaclass=WithMovedMembers):
         timeout: float = TIMEOUT_SECONDS,
         cluster: bytes = b"",
         nodes: Callable[[], Sequence[Address]] | None = None,
-        questions: Callable[[], Transport] | None = None,
+        new_transport: Callable[[], Transport] | None = None,
         clock: Callable[[], float] | None = None,
         tracer: Tracer | None = None,
     ) -> None:
@@ -168,7 +168,7 @@ class Store(metaclass=WithMovedMembers):
             timeout: The default timeout for operations, in seconds.
             cluster: The cluster ID, which is included in session tokens.
             nodes: Returns the known node addresses (see `Operations`).
-            questions: Creates a transport for the long polls of watches, because a connection
+            new_transport: Creates a transport for the long polls of watches, because a connection
                 allows only a limited number of concurrent calls, and for the keepalives of slow
                 transactions. If None, they share `transport`.
             clock: Returns seconds that include time in suspend. If None, the loop's clock is used.
@@ -185,7 +185,7 @@ class Store(metaclass=WithMovedMembers):
             nodes=nodes,
             tracer=tracer,
         )
-        self._operations.shared.new_transport = questions
+        self._operations.shared.new_transport = new_transport
         self._cluster = cluster
         self._internals = ClientInternals(
             self._operations,
@@ -348,7 +348,7 @@ class Store(metaclass=WithMovedMembers):
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         """Set the value of a key.
 
         Args:
@@ -401,7 +401,7 @@ class Store(metaclass=WithMovedMembers):
             )
         future = self._loop.create_future()
         pending = build_write(future, _PUT, key, value, if_version, once, session, self._cluster)
-        version: Version = await self._operations.run(pending, timeout)
+        version: KeyVersion = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
 
@@ -415,7 +415,7 @@ class Store(metaclass=WithMovedMembers):
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         """Append to the value of a key, and return the key's new version.
 
         A missing key counts as empty. As with `put`, any existing TTL is removed unless `ttl` is a
@@ -432,7 +432,7 @@ class Store(metaclass=WithMovedMembers):
             )
         future = self._loop.create_future()
         pending = build_write(future, Op.APPEND, key, value, None, once, session, self._cluster)
-        version: Version = await self._operations.run(pending, timeout)
+        version: KeyVersion = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
 
@@ -521,7 +521,7 @@ class Store(metaclass=WithMovedMembers):
         ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         timeout: float | None = None,
-    ) -> dict[Key, Version]:
+    ) -> dict[Key, KeyVersion]:
         """Write many keys concurrently. The writes are not atomic; use `batch` for that.
 
         If any write fails, the error of the first such key is raised, as by `put`. The other keys
@@ -546,7 +546,7 @@ class Store(metaclass=WithMovedMembers):
             written = len(items) - len(errors)
             errors[0].add_note(f"put_many: {written} of {len(items)} keys were written")
             raise errors[0]
-        return dict(zip(items, cast("list[Version]", outcomes), strict=True))
+        return dict(zip(items, cast("list[KeyVersion]", outcomes), strict=True))
 
     async def batch(
         self,
@@ -556,7 +556,7 @@ class Store(metaclass=WithMovedMembers):
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
-    ) -> Sequence[Version]:
+    ) -> Sequence[KeyVersion]:
         """Apply several writes atomically.
 
         The operations are applied in order, each sees the effects of those before it, and no reader
@@ -592,7 +592,7 @@ class Store(metaclass=WithMovedMembers):
         pending.read_session = check_session(session, self._cluster)
         started = self._loop.time()
         try:
-            versions: Sequence[Version] = await self._operations.run(pending, timeout)
+            versions: Sequence[KeyVersion] = await self._operations.run(pending, timeout)
         except NotOneShard:  # Nothing was sent.
             if once is not None:
                 raise
@@ -788,7 +788,7 @@ class Store(metaclass=WithMovedMembers):
         *,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         """Resolve a conflict by atomically writing a merged value and deleting the key's siblings.
 
         The key keeps its TTL. This can raise the same errors as `txn`.
@@ -830,7 +830,8 @@ class Store(metaclass=WithMovedMembers):
         as `put`.
 
         Args:
-            checks: `Version`, `Value` and `AtLeast` conditions on the state before the transaction.
+            checks: `KeyVersion`, `Value` and `AtLeast` conditions on the state before the
+            transaction.
             writes: `Put`, `Append`, `Delete` and `Add` operations, each of which sees the effects
                 of those before it. If empty, only the checks are evaluated.
             session: A session, as for `put`.
@@ -1183,7 +1184,7 @@ class Store(metaclass=WithMovedMembers):
         returns an expired key. The errors are the same as for `get`.
         """
         name = encode_key(key)
-        row = await self._internals.ttl_client(is_fine=True).get_with_ttl(name, timeout)
+        row = await self._internals.ttl_client(is_fine_grained=True).get_with_ttl(name, timeout)
         if is_head(row.value):
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
@@ -1217,7 +1218,7 @@ class Store(metaclass=WithMovedMembers):
         return await self._internals.set_ttl(encode_key(key), 0, timeout)
 
     async def renew(
-        self, keys: Mapping[Key, Version], *, timeout: float | None = None
+        self, keys: Mapping[Key, KeyVersion], *, timeout: float | None = None
     ) -> Sequence[Key]:
         """Restart the TTL of each key at its full duration, if the key still has the given version.
 
@@ -1531,12 +1532,12 @@ class Store(metaclass=WithMovedMembers):
         rows: Iterable["PutRow"],
         session: ReadSession | None = None,
         timeout: float | None = None,
-    ) -> Sequence[Version | ShardKVError]:
+    ) -> Sequence[KeyVersion | ShardKVError]:
         """Write independent keys in bulk, and return the version or the error of each."""
         from shardkv.client.bulk import Wave  # Imported on first use.
 
         session, rest = check_session(session, self._cluster), iter(rows)
-        outcomes: list[Version | ShardKVError] = []
+        outcomes: list[KeyVersion | ShardKVError] = []
         while (
             wave := Wave(self._internals, self.put, islice(rest, CONCURRENT_KEYS_MAX), session)
         ).outcomes:

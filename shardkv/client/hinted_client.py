@@ -31,7 +31,7 @@ from shardkv.protocol.hinted_handoff import (
     HintedStatus,
     HintedWriteResult,
 )
-from shardkv.types import Row, Version
+from shardkv.types import KeyVersion, Row
 
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes
@@ -117,24 +117,24 @@ class HintedClient:
         reply = await self.request(hinted_op, name, data, timeout)
         if reply is None:
             version = await self._write_to_group(name, data, pending, timeout)
-            return HintedWriteResult(Version(0) if value is None else version)
+            return HintedWriteResult(KeyVersion(0) if value is None else version)
         return HintedWriteResult(
             reply.version, reply.node if reply.status is HintedStatus.HINTED else ""
         )
 
     async def _write_to_group(
         self, key: bytes, value: bytes | None, pending: Pending, timeout: float | None
-    ) -> Version:
+    ) -> KeyVersion:
         """Send a write that no single node took to the key's group, and record its result."""
         if self.hint_nodes is None or self.hint_nodes.knows_prefixes:
-            version: Version = await self._engine.run(pending, timeout)
+            version: KeyVersion = await self._engine.run(pending, timeout)
             self.record_write(key, version, value is None)
             return version
         own_writes = self.hint_nodes.own_writes  # The key may accept hinted writes.
         own = own_writes.begin_write(key)
-        done: Version = await self._engine.run(pending, timeout)
+        done: KeyVersion = await self._engine.run(pending, timeout)
         base = (
-            BaseVersion(Version(0), done or own.base.position)
+            BaseVersion(KeyVersion(0), done or own.base.position)
             if value is None
             else BaseVersion(done)
         )
@@ -151,14 +151,16 @@ class HintedClient:
         own_writes.record_read(key, before, row)
         return row
 
-    def record_write(self, key: bytes | None, version: Version, is_delete: bool) -> None:
+    def record_write(self, key: bytes | None, version: KeyVersion, is_delete: bool) -> None:
         """Record an acknowledged write for `OwnWrites`, except a delete that left no tombstone."""
         if version:
             self.acknowledged.append((key, version, is_delete))
 
-    def record_writes(self, writes: Sequence[Write], versions: Sequence[int]) -> Sequence[Version]:
+    def record_writes(
+        self, writes: Sequence[Write], versions: Sequence[int]
+    ) -> Sequence[KeyVersion]:
         """Record acknowledged writes for `OwnWrites`, and return their versions."""
-        results = cast("list[Version]", [*versions])
+        results = cast("list[KeyVersion]", [*versions])
         pairs = zip(writes, results, strict=True)
         self.acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
         return results

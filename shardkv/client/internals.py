@@ -72,7 +72,7 @@ from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import Keep, Row, Version
+from shardkv.types import Keep, KeyVersion, Row
 
 if TYPE_CHECKING:
     from shardkv.client.key_range import KeyRange
@@ -214,14 +214,14 @@ class ClientInternals:
         Gateways use this to run many requests without a task for each.
         """
         # `submit` checks that the engine is open.
-        client = self._ttl.get(KV_4) or self.ttl_client(is_fine=True)
+        client = self._ttl.get(KV_4) or self.ttl_client(is_fine_grained=True)
         return client.submit_get_with_ttl(encode_key(key))
 
     def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """Start a `get_ttl` request and return its future, as `start_get` does."""
         return self.ttl_client().submit_get_ttl(encode_key(key))
 
-    def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
+    def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[KeyVersion]":
         """Start a `put` and return its future, as `start_get` does."""
         future = self._loop.create_future()
         pending = build_write(future, _PUT, key, value, None, None, None, self._cluster)
@@ -387,7 +387,7 @@ class ClientInternals:
         return await self.ttl_client().get_ttl(encode_key(key), timeout)
 
     async def renew_ttls(
-        self, keys: Mapping[bytes, Version], timeout: float | None = None
+        self, keys: Mapping[bytes, KeyVersion], timeout: float | None = None
     ) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, each only if it still has the given version.
 
@@ -398,7 +398,7 @@ class ClientInternals:
 
     async def set_ttls(
         self,
-        keys: Mapping[bytes, Version],
+        keys: Mapping[bytes, KeyVersion],
         ms: int | None,
         *,
         at_once: int = RENEW_KEYS_MAX,
@@ -417,7 +417,7 @@ class ClientInternals:
         Returns:
             The keys that were not updated because they no longer exist or were overwritten.
         """
-        client = self.ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
+        client = self.ttl_client(is_fine_grained=ms is not None and 0 < ms < WHOLE_SECOND_MS)
         return await self.call_per_shard(
             keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
@@ -437,8 +437,8 @@ class ClientInternals:
         )
 
     async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: Version | None, timeout: float | None
-    ) -> Version:
+        self, key: bytes, value: bytes, if_version: KeyVersion | None, timeout: float | None
+    ) -> KeyVersion:
         """Put a key using the TTL command format, which nodes of older versions do not accept."""
         write = BatchWrite(Op.PUT, key, value, if_version)
         (version,) = await self.write_with_ttls((write,), None, None, timeout)
@@ -455,7 +455,7 @@ class ClientInternals:
         session: ReadSession | None,
         once: IdempotencyKey | str | bytes | None,
         timeout: float | None,
-    ) -> Version:
+    ) -> KeyVersion:
         """Write a single key with a TTL."""
         write, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
         try:
@@ -471,7 +471,7 @@ class ClientInternals:
         session: ReadSession | None,
         once: IdempotencyKey | str | bytes | None,
         timeout: float | None,
-    ) -> Sequence[Version]:
+    ) -> Sequence[KeyVersion]:
         """Atomically apply writes, some of which set a TTL."""
         check_transaction([Participant(ShardId(0), (), writes)])
         client = self.ttl_client(needs_fine_grained_ttl(writes))
@@ -481,10 +481,10 @@ class ClientInternals:
 
     async def call_per_shard(
         self,
-        keys: Mapping[bytes, Version],
+        keys: Mapping[bytes, KeyVersion],
         chunk_size: int,
         timeout: float | None,
-        call: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
+        call: Callable[[Mapping[bytes, KeyVersion], float], Awaitable[Sequence[bytes]]],
     ) -> Sequence[bytes]:
         """Call `call` for each shard's keys in chunks, and concatenate the results.
 
@@ -511,10 +511,10 @@ class ClientInternals:
                 results += gone
         return results
 
-    def ttl_client(self, is_fine: bool = False) -> "TtlClient":
+    def ttl_client(self, is_fine_grained: bool = False) -> "TtlClient":
         """Return the client for TTL operations, or for those that need feature level 4."""
         self.engine.check_open()
-        method = KV_4 if is_fine else KV_3
+        method = KV_4 if is_fine_grained else KV_3
         if method not in self._ttl:
             from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
 

@@ -20,13 +20,13 @@ from typing import Final, NamedTuple
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import HintedReply, HintedStatus
-from shardkv.types import Row, Version
+from shardkv.types import KeyVersion, Row
 
 BYTES_MAX: Final = 8 * MIB
 KEY_OVERHEAD_BYTES: Final = 400
 WRITER_BITS: Final = 62
 
-Acknowledged = deque[tuple[bytes | None, Version, bool]]
+Acknowledged = deque[tuple[bytes | None, KeyVersion, bool]]
 """A client's latest ordinary writes: the key, the new version, and whether it was a delete."""
 
 
@@ -61,7 +61,7 @@ class OwnWrites:
         while self._acknowledged:
             written, version, is_delete = self._acknowledged.popleft()
             assert written is not None, "a write has a key"
-            base = BaseVersion(Version(0), version) if is_delete else BaseVersion(version)
+            base = BaseVersion(KeyVersion(0), version) if is_delete else BaseVersion(version)
             before = self._writes.get(written, OwnWrite())
             self._set(written, OwnWrite(before.base.or_newer(base), before.stamp))
         return self._writes.get(key)

@@ -45,8 +45,8 @@ from shardkv.file_errors import FileExists
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.redis_segments import new_home, segment_key
-from shardkv.transactions import Version as VersionCheck
-from shardkv.types import Put, Version
+from shardkv.transactions import Version
+from shardkv.types import KeyVersion, Put
 from shardkv.util.text import quoted
 
 SINGLE_PUTS_MAX: Final = 128
@@ -54,7 +54,7 @@ SINGLE_PUTS_MAX: Final = 128
 
 
 class ImportStore(KeyStore, Protocol):
-    async def _put_each(self, rows: Iterable[PutRow]) -> Sequence[Version | ShardKVError]: ...
+    async def _put_each(self, rows: Iterable[PutRow]) -> Sequence[KeyVersion | ShardKVError]: ...
 
 
 class RowImporter:
@@ -207,7 +207,7 @@ class RowImporter:
                 await self._store.put(key, value, ttl=ttl, if_version=0)
             else:
                 self._siblings[key] = False
-                await self._store.txn([VersionCheck(original, 0)], [Put(key, value, 0, ttl)])
+                await self._store.txn([Version(original, 0)], [Put(key, value, 0, ttl)])
                 self._siblings[key] = True
         except CheckFailed:
             return self._omit(Omission.SIBLINGS_OF_EXISTING)
@@ -271,7 +271,7 @@ class _NewCollection:
         in_store: set[int],
         if_absent: bool,
     ) -> None:
-        self._if_version = Version(0) if if_absent else None
+        self._if_version = KeyVersion(0) if if_absent else None
         self._store, self._key, self._head, self._in_store = store, key, head, in_store
         self._home = new_home(key, store._internals.rng)
         self._home_version: int | None = None

@@ -16,9 +16,8 @@ from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMis
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.transactions import Version as VersionCheck
-from shardkv.types import KEEP, Delete, Put, Row, Version
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
+from shardkv.types import KEEP, Delete, KeyVersion, Put, Row
 from shardkv.util.text import quoted
 
 SIBLINGS_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
@@ -41,7 +40,7 @@ class SiblingStore(Protocol):
         *,
         if_version: int | None,
         timeout: float | None,
-    ) -> Version: ...
+    ) -> KeyVersion: ...
 
 
 class Siblings(NamedTuple):
@@ -78,7 +77,7 @@ async def merge_seen(
     value: bytes | None,
     seen: str | None,
     timeout: float | None = None,
-) -> tuple[Version, int]:
+) -> tuple[KeyVersion, int]:
     """Merge a key with its siblings, and return its version and the number of siblings deleted.
 
     Siblings that do not fit in the first transaction are deleted in further ones. If one of those
@@ -117,7 +116,7 @@ async def merge(
     copies: Iterable[ListEntry],
     if_version: int | None,
     timeout: float | None,
-) -> Version:
+) -> KeyVersion:
     """Implement `Clerk.merge`.
 
     Raises:
@@ -129,18 +128,18 @@ async def merge(
     for copy in collection_items(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, ListEntry) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
-        checks.append(VersionCheck(copy.key, copy.version))
+        checks.append(Version(copy.key, copy.version))
         writes.append(Delete(copy.key))
     if not writes:
-        return Version(0)
-    key_check = [VersionCheck(key, if_version)] if value is None and if_version is not None else []
+        return KeyVersion(0)
+    key_check = [Version(key, if_version)] if value is None and if_version is not None else []
     try:
         done = await txn([*checks, *key_check], writes, timeout=timeout)
     except CheckFailed as error:
         if error.check < len(checks):
             raise
         raise VersionMismatch(error.version) from None
-    return Version(0 if value is None else done.versions[0])
+    return KeyVersion(0 if value is None else done.versions[0])
 
 
 async def keys_with_siblings(clerk: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:

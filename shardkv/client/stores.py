@@ -24,7 +24,7 @@ from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
 from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import Keep, Row, RowWithTtl, Version
+from shardkv.types import Keep, KeyVersion, Row, RowWithTtl
 
 if TYPE_CHECKING:
     from shardkv.client import blocking_watches
@@ -37,7 +37,7 @@ Data = bytes | str
 Keys = Sequence[bytes]
 Timeout = float | None
 Ttl = float | timedelta | Keep | None
-Versions = Mapping[bytes, Version]
+Versions = Mapping[bytes, KeyVersion]
 
 
 class ListArguments(TypedDict, total=False):
@@ -94,7 +94,7 @@ class KeyStore(TransactionStore, RowClassifier, Protocol):
     async def put(
         self, key: Data, value: Data, *,
         ttl: Ttl = ..., if_version: int = ..., timeout: Timeout = ...,
-    ) -> Version: ...  # fmt: skip
+    ) -> KeyVersion: ...  # fmt: skip
     async def delete(
         self, key: Data, *,
         if_version: int | None = ..., session: ReadSession | None = ..., timeout: Timeout,
@@ -126,8 +126,8 @@ class RecipeInternals(KeyInternals, Protocol):
     async def set_ttls(self, keys: Versions, ms: int | None, *, timeout: Timeout) -> Keys: ...
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus": ...
     async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: Version | None, timeout: Timeout
-    ) -> Version: ...
+        self, key: bytes, value: bytes, if_version: KeyVersion | None, timeout: Timeout
+    ) -> KeyVersion: ...
     async def txn_with_home(
         self, home: bytes, checks: Sequence[TxnCheck], writes: Sequence[TxnWrite], timeout: Timeout
     ) -> TxnResult: ...

@@ -39,11 +39,11 @@ from shardkv.protocol.change_feed import (
     WatchPosition,
 )
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 KEYS_MAX: Final = 1_000_000
 """Maximum number of keys that a watch tracks. Each takes about 100 bytes plus the key itself."""
-GONE: Final = Version(0)
+GONE: Final = KeyVersion(0)
 
 
 class Stage(Enum):
@@ -75,9 +75,9 @@ class _Shard:
 
     def __init__(self, position: _Position) -> None:
         self.position = position
-        self.known: dict[bytes, Version] = {}  # Versions that were reported or found initially.
+        self.known: dict[bytes, KeyVersion] = {}  # Versions that were reported or found initially.
         self.listed = False  # Whether the shard has been listed at least once.
-        self.listing: dict[bytes, Version] = {}  # Versions found by the current listing.
+        self.listing: dict[bytes, KeyVersion] = {}  # Versions found by the current listing.
 
 
 def too_many_keys_error(limit: int) -> InvalidArgument:
@@ -225,7 +225,7 @@ class WatchState:
             return response.changes
         return [change for change in response.changes if change.key not in known_already]
 
-    def is_change(self, key: bytes, version: Version) -> bool:
+    def is_change(self, key: bytes, version: KeyVersion) -> bool:
         """Return whether this version differs from the known one.
 
         If the response omitted the value, the caller must read it and pass it to `record_row`. The
@@ -276,7 +276,7 @@ class WatchState:
             self._move(_Position((shard,), Stage.CHECK, state.position.mark))
         return gone, differ
 
-    def _set_version(self, state: _Shard, key: bytes, version: Version) -> None:
+    def _set_version(self, state: _Shard, key: bytes, version: KeyVersion) -> None:
         if version == GONE:
             self._keys_left += state.known.pop(key, None) is not None
             return

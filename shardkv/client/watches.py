@@ -58,7 +58,7 @@ from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing, SlotRouting
-from shardkv.types import ABSENT, Answer, Row, Version
+from shardkv.types import ABSENT, Answer, KeyVersion, Row
 from shardkv.util.backoff import Backoff
 
 WAIT_SECONDS: Final = 15.0
@@ -213,7 +213,7 @@ class Feed:
             self._buffer_free.set()
         return change
 
-    def knows(self, key: bytes, version: Version) -> bool:
+    def knows(self, key: bytes, version: KeyVersion) -> bool:
         """Return whether this is the key's last known version, so that any other is reported."""
         is_running = self.failure is None and not self.is_closed
         state = self._state
@@ -690,7 +690,7 @@ class Watch:
         """Return up to `most` buffered changes without waiting."""
         return () if self._feed is None else self._feed.pop_many(most)
 
-    def knows(self, key: bytes, version: Version) -> bool:
+    def knows(self, key: bytes, version: KeyVersion) -> bool:
         """See `Feed.knows`."""
         return self._feed is not None and self._feed.knows(key, version)
 

@@ -42,12 +42,12 @@ class Event(NamedTuple):
     key: Key
     kind: str
     text: str
-    facts: Mapping[str, Any] = {}
+    details: Mapping[str, Any] = {}
 
 
-def unique_event(event_id: str, kind: str, text: str, facts: Mapping[str, Any]) -> Event:
+def unique_event(event_id: str, kind: str, text: str, details: Mapping[str, Any]) -> Event:
     """Return an event whose ID is stored with it, and so identifies it after a restart too."""
-    return Event((event_id,), kind, text, {"id": event_id, **facts})
+    return Event((event_id,), kind, text, {"id": event_id, **details})
 
 
 class EventLog:
@@ -82,14 +82,14 @@ class EventLog:
             key = tuple(map(str, event.key))
             if key in self._keys or (event.kind in UNIQUE_KINDS and event.text in self._texts):
                 continue
-            if not self._update_state(event.kind, event.facts):
+            if not self._update_state(event.kind, event.details):
                 continue
             if len(self._keys) >= self._keys_max:
                 del self._keys[next(iter(self._keys))]
             self._keys[key] = None
             self.last += 1
             head = {"number": self.last, "at": at, "kind": event.kind, "text": event.text}
-            self._documents.append({**head, **event.facts, **head})
+            self._documents.append({**head, **event.details, **head})
             added.append(event)
         return added
 
@@ -97,16 +97,16 @@ class EventLog:
         """Return whether the `unique_event` with this ID has been recorded recently."""
         return (event_id,) in self._keys
 
-    def _update_state(self, kind: str, facts: Mapping[str, Any]) -> bool:
+    def _update_state(self, kind: str, details: Mapping[str, Any]) -> bool:
         """Adopt the state that an event reports. Return False if it was already known."""
         if kind == "members":
-            gid, voters = str(facts.get("gid")), facts.get("voters")
+            gid, voters = str(details.get("gid")), details.get("voters")
             known, self._voters[gid] = self._voters.get(gid), voters
             return known != voters
-        if (aspect := aspect_of(facts)) is None:
+        if (aspect := aspect_of(details)) is None:
             return True
-        before, self._node_states[aspect] = self._node_states.get(aspect), facts["is"]
-        return facts["is"] not in (NORMAL_STATES if before is None else (before,))
+        before, self._node_states[aspect] = self._node_states.get(aspect), details["is"]
+        return details["is"] not in (NORMAL_STATES if before is None else (before,))
 
     def after(self, number: int) -> list[dict[str, Any]]:
         """Return the retained events after `number`.
@@ -118,10 +118,10 @@ class EventLog:
         return [document for document in self._documents if document["number"] > number]
 
 
-def aspect_of(facts: Mapping[str, Any]) -> tuple[str, str] | None:
+def aspect_of(details: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the node and the aspect whose state an event reports, or None for other events."""
-    aspect = ASPECTS.get(str(facts.get("is")))
-    return None if aspect is None else (str(facts.get("node")), aspect)
+    aspect = ASPECTS.get(str(details.get("is")))
+    return None if aspect is None else (str(details.get("node")), aspect)
 
 
 def encode_event(fields: Mapping[str, Any]) -> str:
@@ -208,8 +208,8 @@ def forgotten_event(node: str, *key: int) -> Event:
 def restarted_event(node: str, version: str, boot: int) -> Event:
     """Return the event for a new process of a registered node. `boot` identifies the process."""
     text = f"{node} has restarted and runs version {version}"
-    facts = {"node": node, "is": "restarted", "version": version}
-    return unique_event(f"restart/{node}/{boot:x}", "node", text, facts)
+    details = {"node": node, "is": "restarted", "version": version}
+    return unique_event(f"restart/{node}/{boot:x}", "node", text, details)
 
 
 def _node_event(name: str, what: str, words: str, *key: int) -> Event:
@@ -217,8 +217,10 @@ def _node_event(name: str, what: str, words: str, *key: int) -> Event:
 
 
 def _members_event(gid: int, voters: Sequence[str], at: int) -> Event:
-    facts = {"gid": gid, "voters": list(voters)}
-    return Event(("members", gid, at), "members", f"group {gid} is {', '.join(voters)} now", facts)
+    details = {"gid": gid, "voters": list(voters)}
+    return Event(
+        ("members", gid, at), "members", f"group {gid} is {', '.join(voters)} now", details
+    )
 
 
 def _leaderless_event(gid: int, term: int) -> Event:
@@ -229,8 +231,10 @@ def _leaderless_event(gid: int, term: int) -> Event:
 
 
 def _leader_event(gid: int, node: str, term: int) -> Event:
-    facts = {"gid": gid, "node": node, "term": term}
-    return Event(("leader", gid, term), "leader", f"{node} leads group {gid} in term {term}", facts)
+    details = {"gid": gid, "node": node, "term": term}
+    return Event(
+        ("leader", gid, term), "leader", f"{node} leads group {gid} in term {term}", details
+    )
 
 
 def _stopped_event(node: str, gid: int, why: str) -> Event:

@@ -140,8 +140,8 @@ class Migration:
             + f" {self._route()}"
             + ("" if seconds is None else f" in {_duration(seconds)}")
         )
-        facts = self._facts("finished", self.moves) | {"bytes": sent.size, "seconds": seconds}
-        return unique_event(self.end_id, "shard", text, facts)
+        details = self._facts("finished", self.moves) | {"bytes": sent.size, "seconds": seconds}
+        return unique_event(self.end_id, "shard", text, details)
 
     def stall(self, seen: Statuses, now: float) -> Event | None:
         """Return an event if the migration is stalled. It is the same until a shard arrives."""

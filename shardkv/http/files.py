@@ -51,7 +51,7 @@ from shardkv.protocol.files import (
     digest_of,
     is_head,
 )
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 log = logging.getLogger(__name__)
 
@@ -138,13 +138,16 @@ class FileHandlers:
         _check_not_form(request.headers)
         clerk = self._clerk(request.principal)
 
-        async def allowed(timeout: float) -> Version:
+        async def allowed(timeout: float) -> KeyVersion:
             """Check the preconditions, and return the key version at which they hold.
 
             Raises:
                 IdempotencyKeyReused: A request with this idempotency key was already applied.
             """
-            if once is not None and await clerk.files.noted(key, once, timeout) is not None:
+            if (
+                once is not None
+                and await clerk.files.recorded_upload(key, once, timeout) is not None
+            ):
                 raise IdempotencyKeyReused
             state, version = await _current_state(clerk, key, timeout)
             _check_preconditions(condition, state)
@@ -152,13 +155,13 @@ class FileHandlers:
 
         deadline: Deadline | None = None
 
-        async def on_conflict() -> Version:
+        async def on_conflict() -> KeyVersion:
             """Check again. The timeout starts at the first conflict, as an upload may be slow."""
             nonlocal deadline
             deadline = deadline or Deadline(seconds)
             return await allowed(deadline.remaining)
 
-        if_version: Version | None = None
+        if_version: KeyVersion | None = None
         if condition is not UNCONDITIONAL or once is not None:
             # Check before receiving the body. If the key changes during the upload, the check is
             # repeated.
@@ -247,7 +250,7 @@ async def _replay_response(
     Raises:
         IdempotencyKeyReused: The original request had different content.
     """
-    if await clerk.files.noted(key, once, seconds) != sent:
+    if await clerk.files.recorded_upload(key, once, seconds) != sent:
         raise IdempotencyKeyReused
     state, version = await _current_state(clerk, key, seconds)
     return _upload_reply(sent, version if sent.digest.hex().encode() in state.tags else None)
@@ -262,7 +265,9 @@ def _upload_reply(record: IdempotencyRecord, version: int | None) -> Reply:
     return json_reply(document, headers=((b"etag", b'"%b"' % tag.encode()),))
 
 
-async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
+async def _current_state(
+    clerk: Store, key: bytes, seconds: float
+) -> tuple[ResourceState, KeyVersion]:
     """Return the state and version of a key.
 
     A write is conditional on this version, so it replaces exactly the state that its preconditions

@@ -29,7 +29,7 @@ from shardkv.http.requests import (
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from shardkv.util.text import quoted
 
 RENEWED_MAX: Final = 1024
@@ -77,7 +77,7 @@ class TtlHandlers:
         """Reset the TTL of each key to its full duration."""
         known = {"keys": _parse_renewals}
         fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
-        keys: dict[bytes, Version] = fields["keys"]
+        keys: dict[bytes, KeyVersion] = fields["keys"]
         gone = frozenset(await self._clerk(request.principal).renew(keys, timeout=timeout))
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
 
@@ -86,10 +86,10 @@ def _ttl_reply(seconds: float | None) -> Reply:
     return json_reply({"ttl": seconds})
 
 
-def _parse_renewals(value: object, what: str) -> dict[bytes, Version]:
+def _parse_renewals(value: object, what: str) -> dict[bytes, KeyVersion]:
     if type(value) is not list or not 1 <= len(value) <= RENEWED_MAX:
         raise BadRequest(f"field {quoted(what)} must be a list of 1 to {RENEWED_MAX} keys")
-    found: dict[bytes, Version] = {}
+    found: dict[bytes, KeyVersion] = {}
     for at, pair in enumerate(value):
         if type(pair) is not list or len(pair) != 2:
             raise BadRequest(f"key {at} must be a pair of a key and its version, such as [KEY, 3]")
@@ -108,5 +108,5 @@ def _parse_renewals(value: object, what: str) -> dict[bytes, Version]:
             raise BadRequest(
                 f"version of key {at} is 0, but a key that does not exist cannot be renewed"
             )
-        found[key] = Version(version)
+        found[key] = KeyVersion(version)
     return found

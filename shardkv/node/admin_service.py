@@ -107,7 +107,7 @@ class AdminService:
     """Serves the `admin.*` RPCs of one node.
 
     Args:
-        facts: Returns the node's status without its replicas, which this service adds.
+        details: Returns the node's status without its replicas, which this service adds.
         boot: Identifies this incarnation of the node.
         rng: Generates UUIDs and incarnation numbers. It must be unpredictable and never repeat.
         siblings: See `NodeProgress.siblings`.
@@ -115,14 +115,14 @@ class AdminService:
 
     def __init__(
         self,
-        facts: Callable[[], NodeStatus],
+        details: Callable[[], NodeStatus],
         boot: int,
         host: Host,
         groups: Groups,
         rng: Random,
         siblings: Sequence[str] = (),
     ) -> None:
-        self._facts = facts
+        self._facts = details
         self._boot = boot
         self._host = host
         self._groups = groups

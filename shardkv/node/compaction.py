@@ -328,8 +328,8 @@ class Compactor:
             database.compactions += 1
             database.freed_bytes += freed
             database.seconds += seconds
-            facts = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
-            log.log(logging.INFO if surveyed else logging.DEBUG, "compacted", extra=facts)
+            details = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
+            log.log(logging.INFO if surveyed else logging.DEBUG, "compacted", extra=details)
 
 
 async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:

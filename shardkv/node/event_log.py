@@ -280,7 +280,8 @@ class EventRecorder:
         if event.kind == "leaderless":
             self._publish(event, retain=LEADERLESS_SECONDS)
         elif (
-            event.kind == "replica" or self._local[event.facts["gid"]].leader == self._context.node
+            event.kind == "replica"
+            or self._local[event.details["gid"]].leader == self._context.node
         ):
             self._publish(event)
         else:

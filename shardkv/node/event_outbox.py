@@ -76,16 +76,16 @@ class EventOutbox:
 
 def _to_message(event: Event, ago: float) -> SharedEvent:
     key = tuple(map(str, event.key))
-    return SharedEvent(key, event.kind, event.text, encode_event(event.facts), int(ago * 1000))
+    return SharedEvent(key, event.kind, event.text, encode_event(event.details), int(ago * 1000))
 
 
 def from_message(message: SharedEvent) -> Event:
     """Return the event that another node has sent.
 
     Raises:
-        ValueError: Its facts are not a JSON object.
+        ValueError: Its details are not a JSON object.
     """
-    facts = json.loads(message.facts)
-    if not isinstance(facts, dict):
-        raise ValueError("the facts of an event must be a JSON object")
-    return Event(message.key, message.kind, message.text, facts)
+    details = json.loads(message.details)
+    if not isinstance(details, dict):
+        raise ValueError("the details of an event must be a JSON object")
+    return Event(message.key, message.kind, message.text, details)

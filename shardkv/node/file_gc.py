@@ -36,7 +36,7 @@ from shardkv.group.server.leader_task import LeaderTask
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row
 from shardkv.limits import MIB, TTL_SECONDS_MAX
 from shardkv.protocol.files import RECORDS, Record, chunk_key, decode_record, record_key
-from shardkv.types import Answer, Version
+from shardkv.types import Answer, KeyVersion
 
 log = logging.getLogger("shardkv.files")
 
@@ -81,7 +81,7 @@ class ScanPosition(NamedTuple):
 class _DeleteProgress(NamedTuple):
     """The progress of step c4 for one file."""
 
-    touched: Version
+    touched: KeyVersion
     """The record's version after step c2."""
     processed: int = 0
     """The number of chunks processed so far."""
@@ -154,7 +154,7 @@ class FileGarbageCollector:
 
     def _iter_records(
         self, shard: ShardId, after: bytes | None, end: bytes | None
-    ) -> Iterator[tuple[bytes, Version, bytes]]:
+    ) -> Iterator[tuple[bytes, KeyVersion, bytes]]:
         """Yield a served shard's records with keys in `(after, end]`, in key order.
 
         Each batch of records is read from the current state.
@@ -170,7 +170,7 @@ class FileGarbageCollector:
 
     def _read_record_batch(
         self, shard: ShardId, after: bytes | None
-    ) -> list[tuple[bytes, Version, bytes]]:
+    ) -> list[tuple[bytes, KeyVersion, bytes]]:
         (span,) = self._server.machine.spans([shard], [after], RECORDS)
         if isinstance(span, Answer):
             return []
@@ -183,7 +183,7 @@ class FileGarbageCollector:
         return found
 
     async def _check_file(
-        self, shard: ShardId, file: str, version: Version, record: Record
+        self, shard: ShardId, file: str, version: KeyVersion, record: Record
     ) -> None:
         clerk, key = self._clerk(), record_key(file)
         elapsed = self._server.key_expirer.elapsed_ttl(shard, key)
@@ -233,7 +233,7 @@ class FileGarbageCollector:
             ttl_results = await asyncio.gather(*[clerk._internals.get_ttl(key) for key in keys])
             gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
             lasting = {
-                key: Version(0)
+                key: KeyVersion(0)
                 for key, ttl_result in zip(keys, ttl_results, strict=True)
                 if ttl_result.version and (ttl_result.left_ms is None or ttl_result.left_ms > ms)
             }

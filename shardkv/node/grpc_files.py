@@ -16,7 +16,7 @@ DOWNLOADS_MAX: Final = 64
 PIECE_BYTES: Final = 512 * KIB
 
 
-class TypedFiles:
+class GrpcFiles:
     """Runs the file transfers of all callers. Failures raise `ShardKVError` or `Refused`."""
 
     def __init__(self) -> None:

@@ -39,13 +39,12 @@ from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
 from shardkv.node.error_types import error_row, error_type
-from shardkv.node.grpc_files import TypedFiles
+from shardkv.node.grpc_files import GrpcFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
-from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Put
-from shardkv.types import Version as RowVersion
+from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, KeyVersion, Put
 
 WATCHES_MAX: Final = 64
 """Maximum number of concurrent watches per node for this service."""
@@ -87,7 +86,7 @@ class CallLimits:
 
     def __init__(self) -> None:
         self.watches = 0
-        self.files = TypedFiles()
+        self.files = GrpcFiles()
 
 
 class TypedAuthenticator:
@@ -457,7 +456,7 @@ class TypedService:
     @_translate_errors
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:
         check_known_fields(request, *request.keys)
-        keys = {one.key: RowVersion(one.version) for one in request.keys}
+        keys = {one.key: KeyVersion(one.version) for one in request.keys}
         if not 1 <= len(request.keys) <= RENEWED_MAX:
             raise InvalidArgument(f"Renew accepts 1 to {RENEWED_MAX} keys, not {len(request.keys)}")
         if len(keys) < len(request.keys) or not all(keys.values()):

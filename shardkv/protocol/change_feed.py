@@ -4,7 +4,7 @@
 request    [format, gid, config number, wait_ms, prefix, is_exact, [position, ...]]
 position   [shards, epoch, index] | [shards]
 response   [format, status, config number, leader, applied, [part, ...], [row, ...]]
-part       [shards, 200, epoch] | [shards, 109] | [shards, code, fact, ...]
+part       [shards, 200, epoch] | [shards, 109] | [shards, code, detail, ...]
 row        [key, version, value or nil]
 shards     a bitmap: shard s is included if bit s % 8 of byte s // 8 is set
 =========  ============================================================================
@@ -147,7 +147,7 @@ def _encode_part(part: ShardChanges) -> tuple[bytes | int, ...]:
         return (_to_bitmap(shards), _CAUGHT_UP, result.epoch)
     if isinstance(result, HistoryLost):
         return (_to_bitmap(shards), _HISTORY_LOST)
-    return (_to_bitmap(shards), result.code, *result.facts)
+    return (_to_bitmap(shards), result.code, *result.details)
 
 
 def _decode_part(row: Any) -> ShardChanges:

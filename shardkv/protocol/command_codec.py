@@ -80,7 +80,6 @@ from shardkv.protocol.fields import (
     codec,
     command_fields,
     config_number,
-    copy_id,
     decode_idempotency_key,
     decode_key,
     flag,
@@ -90,9 +89,10 @@ from shardkv.protocol.fields import (
     session_id,
     shard_id,
     string,
+    transfer_id,
     uint,
 )
-from shardkv.types import Answer, Code, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, SessionId
 
 FORMAT: Final = 1
 NEWEST_FORMAT: Final = range_delete_codec.DEFERRING_FORMAT
@@ -117,9 +117,9 @@ _PLAIN: Final[tuple[Codec, ...]] = (
     codec(AdvanceShardAge, FORMAT, 12, shard_id, uint("ms", 0, AGE_STEP_MS_MAX)),
     codec(Configure, FORMAT, 20, _configuration),
     codec(Drop, FORMAT, 23, shard_id, config_number),
-    codec(Install, FORMAT, 25, shard_id, config_number, copy_id, uint("end")),
-    codec(Freeze, FORMAT, 26, shard_id, config_number, copy_id),
-    codec(RestartTransfer, FORMAT, 27, shard_id, config_number, copy_id),
+    codec(Install, FORMAT, 25, shard_id, config_number, transfer_id, uint("end")),
+    codec(Freeze, FORMAT, 26, shard_id, config_number, transfer_id),
+    codec(RestartTransfer, FORMAT, 27, shard_id, config_number, transfer_id),
     codec(AbandonTransfer, FORMAT, 28, _configuration, flag("arriving flag")),
     codec(
         RecoverMigration, FORMAT, 29, shard_id, config_number, config_number, flag("arriving flag")
@@ -164,7 +164,7 @@ def encode_mutation(
     floor: int,
     key: bytes,
     value: bytes,
-    if_version: Version | None,
+    if_version: KeyVersion | None,
     once: IdempotencyKey | None,
 ) -> bytes:
     """Encode a `Mutation` with these fields, as `encode` does."""
@@ -284,7 +284,7 @@ def _decode_batch_write(row: Any) -> BatchWrite:
     if op == Op.DELETE and value != b"":
         raise BadCommand("a delete must not have a value")
     if if_version is not None:
-        if_version = Version(integer("if_version", if_version))
+        if_version = KeyVersion(integer("if_version", if_version))
     key, value = octets("key", key), octets("value", value)
     return BatchWrite(_OPS[op], key, value, if_version)
 
@@ -310,7 +310,7 @@ def _decode_chunk(fields: list[Any]) -> Chunk:
     return Chunk(
         shard_id(shard),
         config_number(number),
-        copy_id(transfer),
+        transfer_id(transfer),
         cursor,
         next_cursor,
         rows,
@@ -409,4 +409,4 @@ def decode_answer(data: bytes) -> Answer:
     code = _CODES.get(fields[0]) if type(fields[0]) is int else None
     if code is None:
         raise BadCommand(f"unknown result code {fields[0]!r}")
-    return Answer(code, tuple(integer("fact", fact) for fact in fields[1:]))
+    return Answer(code, tuple(integer("detail", detail) for detail in fields[1:]))

@@ -35,7 +35,7 @@ from shardkv.limits import (
     TTL_SECONDS_MIN,
     VALUE_BYTES_MAX,
 )
-from shardkv.types import CopyId, SessionId, Version
+from shardkv.types import KeyVersion, SessionId, TransferId
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
@@ -128,7 +128,7 @@ class Mutation(NamedTuple):
     floor: int
     key: bytes
     value: bytes = b""
-    if_version: Version | None = None
+    if_version: KeyVersion | None = None
     once: IdempotencyKey | None = None
     """The idempotency key that the application supplied, if any (`statemachine/idempotency.py`)."""
 
@@ -149,7 +149,7 @@ class Mutation(NamedTuple):
 class BaseVersion(NamedTuple):
     """The state of a key that a hinted write may replace (`node/hinted_handoff/writes.py`)."""
 
-    version: Version
+    version: KeyVersion
     """The key's version; 0 if it was absent."""
     horizon: int = 0
     """For an absent key, the highest deleted version in its shard at that time; otherwise 0."""
@@ -186,7 +186,7 @@ class WriteStamp(NamedTuple):
         return WriteStamp(int.from_bytes(digest, "big") + 1, self.counter)
 
 
-NO_BASE: Final = BaseVersion(Version(0), 0)
+NO_BASE: Final = BaseVersion(KeyVersion(0), 0)
 """The base of a write whose node knows nothing about the key."""
 NO_STAMP: Final = WriteStamp(0, 0)
 
@@ -198,7 +198,7 @@ class HintedWrite(NamedTuple):
     the same writer. A `base` of None matches any state. A `value` of None deletes the key. The
     other fields are those of a `Mutation`.
 
-    The result is OK or VERSION_MISMATCH, with the key's resulting `BaseVersion` as its two facts.
+    The result is OK or VERSION_MISMATCH, with the key's resulting `BaseVersion` as its two details.
     It is SUPERSEDED if a later write by the same writer has already been applied.
     """
 
@@ -242,7 +242,7 @@ class BatchWrite(NamedTuple):
     op: Op
     key: bytes
     value: bytes = b""
-    if_version: Version | None = None
+    if_version: KeyVersion | None = None
     ttl_ms: int | None = None
     """The key's new TTL: None for no expiration, or `KEEP_TTL_MS` to leave it unchanged.
 
@@ -331,7 +331,7 @@ class Addition(NamedTuple):
 
     key: bytes
     number: int
-    if_version: Version | None = None
+    if_version: KeyVersion | None = None
     ttl_ms: int | None = None
     """See `BatchWrite.ttl_ms`."""
 
@@ -524,7 +524,7 @@ class RenewTtls(NamedTuple):
     """
 
     shard: ShardId
-    keys: tuple[tuple[bytes, Version], ...]
+    keys: tuple[tuple[bytes, KeyVersion], ...]
     ttls: tuple[int | None, ...] = ()
     """One TTL per key, in milliseconds. 0 removes the TTL, and None keeps its duration.
 
@@ -607,9 +607,9 @@ class Configure(NamedTuple):
 class Chunk(NamedTuple):
     """One chunk of a shard transfer, as the source sends it and the destination logs it.
 
-    It holds the data from `cursor` to `next_cursor` (`statemachine/rows.py`) of transfer `copy_id`,
-    which belongs to configuration `number`. The rows include both user data and sessions, in
-    ascending order, with keys relative to the shard's storage prefix.
+    It holds the data from `cursor` to `next_cursor` (`statemachine/rows.py`) of transfer
+    `transfer_id`, which belongs to configuration `number`. The rows include both user data and
+    sessions, in ascending order, with keys relative to the shard's storage prefix.
 
     While the cursors are in the data rows, the chunk contains the rows between them. Once they are
     in the change rows, it contains each row that those changes name, once, with its value at the
@@ -618,7 +618,7 @@ class Chunk(NamedTuple):
 
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId
+    transfer_id: TransferId
     cursor: bytes
     next_cursor: bytes
     rows: tuple[tuple[bytes, bytes | None], ...]
@@ -631,31 +631,31 @@ class Chunk(NamedTuple):
 
 
 class Install(NamedTuple):
-    """Start serving the data that transfer `copy_id` has staged.
+    """Start serving the data that transfer `transfer_id` has staged.
 
     The source has reported that the shard is frozen and has `end` change rows in total.
     """
 
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId
+    transfer_id: TransferId
     end: int
 
 
 class Freeze(NamedTuple):
-    """Stop serving clients from a shard that is being sent by transfer `copy_id`."""
+    """Stop serving clients from a shard that is being sent by transfer `transfer_id`."""
 
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId
+    transfer_id: TransferId
 
 
 class RestartTransfer(NamedTuple):
-    """Restart transfer `copy_id` because too many rows have changed since it started."""
+    """Restart transfer `transfer_id` because too many rows have changed since it started."""
 
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId
+    transfer_id: TransferId
 
 
 class Drop(NamedTuple):
@@ -699,7 +699,7 @@ class RecoverMigration(NamedTuple):
 
 TtlCommand: TypeAlias = WithShardTimes | ExpireKeys | RenewTtls
 """The commands that implement TTLs."""
-ShardStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
+MigrationStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
 """The commands that implement shard migration."""
 Transaction: TypeAlias = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes
 """The commands that implement transactions."""
@@ -711,7 +711,7 @@ ClientRequest: TypeAlias = (
 Command: TypeAlias = (
     ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys
     | Configure | AbandonTransfer
-    | RaiseFeatureLevel | ShardStep
+    | RaiseFeatureLevel | MigrationStep
 )  # fmt: skip
 
 

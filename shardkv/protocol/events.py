@@ -34,7 +34,7 @@ class SharedEvent(NamedTuple):
     key: tuple[str, ...]
     kind: str
     text: str
-    facts: str  # a JSON object
+    details: str  # a JSON object
     ago_ms: int
 
 

@@ -20,7 +20,7 @@ from shardkv.protocol.commands import (
     IdempotencyKey,
     check_key,
 )
-from shardkv.types import CopyId, SessionId
+from shardkv.types import SessionId, TransferId
 
 T = TypeVar("T")
 GID_MAX: Final = 2**31 - 1
@@ -58,8 +58,8 @@ def shard_id(value: Any) -> ShardId:
     return ShardId(integer("shard", value, 0, SLOTS - 1))
 
 
-def copy_id(value: Any) -> CopyId:
-    return CopyId(integer("transfer ID", value, 1))
+def transfer_id(value: Any) -> TransferId:
+    return TransferId(integer("transfer ID", value, 1))
 
 
 def config_number(value: Any) -> ConfigNumber:

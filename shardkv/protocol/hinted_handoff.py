@@ -23,7 +23,7 @@ from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.fields import blob, decode_key, optional, string, uint
 from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 HINT: Final = "keep"
 HINT_2: Final = "keep.2"
@@ -82,7 +82,7 @@ class HintedReply(NamedTuple):
     """The response to a `HintedRequest`."""
 
     status: HintedStatus
-    version: Version = Version(0)
+    version: KeyVersion = KeyVersion(0)
     value: bytes | None = None
     node: str = ""
     reason: str = ""
@@ -95,7 +95,7 @@ class HintedReply(NamedTuple):
 class HintedWriteResult(NamedTuple):
     """The result of a write that does not require a quorum."""
 
-    version: Version
+    version: KeyVersion
     """The key's new version, or 0 if the key was deleted or the write was hinted."""
     kept_by: str = ""
     """The node that holds the hinted write, or "" if the key's group applied it."""
@@ -174,7 +174,7 @@ def encode_hinted_reply(reply: HintedReply, method: str = HINT) -> bytes:
 
 _REPLY_FIELDS: Final = (
     lambda status: HintedStatus(uint("end", 1, max(HintedStatus))(status)),
-    lambda at: Version(uint("version")(at)),
+    lambda at: KeyVersion(uint("version")(at)),
     optional(blob("value", VALUE_BYTES_MAX)), string("node"), string("why"),
 )  # fmt: skip
 _REPLY_READERS: Final = {

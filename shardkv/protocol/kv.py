@@ -15,7 +15,7 @@ operation  key of a Get, as an array [key] | bytes of an encoded client command
 reply      [format, status, config number, leader or nil, [result, ...]], followed, if the frame
            requested marks, by the applied index and [epoch of the operation's shard, ...]
 leader     [node ID, client address or ""]
-result     [code, fact, ...] | [200, version, value or nil] | [101 to 105]
+result     [code, detail, ...] | [200, version, value or nil] | [101 to 105]
            | [110, reason]: permission denied; the operation was not applied
            | [201, version, remaining TTL in ms or nil, whether any key in the shard has a TTL]
            | [202, version, value or nil, remaining TTL in ms or nil]
@@ -68,7 +68,7 @@ from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octe
 from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import FORMAT as TTL_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
-from shardkv.types import Answer, Code, Row, Version
+from shardkv.types import Answer, Code, KeyVersion, Row
 
 KV: Final = "kv"
 """The RPC method for ordinary client frames."""
@@ -153,7 +153,7 @@ class FailureReason(IntEnum):
 class TtlResult(NamedTuple):
     """A key's version (0 if it is absent) and remaining TTL (None if it does not expire)."""
 
-    version: Version
+    version: KeyVersion
     left_ms: int | None
     shard_has_ttls: bool = True
     """Whether any key in the shard may have a TTL. If not, the other keys need not be queried."""
@@ -167,7 +167,7 @@ class TtlRow(NamedTuple):
     """
 
     value: bytes | None
-    version: Version
+    version: KeyVersion
     left_ms: int | None
 
 
@@ -397,7 +397,7 @@ def _decode_operation(row: object) -> Operation:
 
 def _encode_result(result: Result) -> tuple[object, ...]:
     if isinstance(result, Answer):
-        return (result.code, *result.facts)
+        return (result.code, *result.details)
     if isinstance(result, Row):
         return (_ROW, result.version, result.value)
     if isinstance(result, TtlResult):
@@ -426,11 +426,11 @@ def _decode_result(row: Any) -> Result:
     number = row[0]
     # Check for a successful write first, because it is the hot path.
     if number == 0 and len(row) <= 1 + FACTS_MAX:
-        facts = tuple(row[1:])
-        for fact in facts:
-            if type(fact) is not int or not 0 <= fact <= INTEGER_MAX:
-                integer("fact", fact)  # raises
-        return _new(Answer, (_OK, facts))
+        details = tuple(row[1:])
+        for detail in details:
+            if type(detail) is not int or not 0 <= detail <= INTEGER_MAX:
+                integer("detail", detail)  # raises
+        return _new(Answer, (_OK, details))
     if number == _ROW and len(row) == 3:
         value = row[2]
         if value is not None and (type(value) is not bytes or len(value) > VALUE_BYTES_MAX):
@@ -441,7 +441,7 @@ def _decode_result(row: Any) -> Result:
         return _new(Row, (value, version))
     if number == _TTL_RESULT and len(row) == 4 and type(row[3]) is bool:
         left = None if row[2] is None else integer("remaining TTL", row[2])
-        return TtlResult(Version(integer("version", row[1])), left, row[3])
+        return TtlResult(KeyVersion(integer("version", row[1])), left, row[3])
     if number == _ROW_WITH_TTL and len(row) == 4:
         _, version, value, left = row
         fields = (
@@ -454,7 +454,7 @@ def _decode_result(row: Any) -> Result:
         return decode_denied(row)
     code = _CODES.get(number)
     if code is not None and len(row) <= 1 + FACTS_MAX:
-        return Answer(code, tuple([integer("fact", fact) for fact in row[1:]]))
+        return Answer(code, tuple([integer("detail", detail) for detail in row[1:]]))
     failure = _FAILURE_REASONS.get(number)
     if failure is None or len(row) != 1:
         raise BadFrame(f"invalid result: code {number} with {len(row) - 1} fields")

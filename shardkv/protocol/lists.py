@@ -4,7 +4,7 @@
 request    [format, gid, config number, stale, age_ms_max, prefix, values, rows_max,
            bytes_max, [[shard, after or nil, epoch, index], ...]]
 response   [format, status, config number, applied, [part, ...], [row, ...]]
-part       [200, epoch, whether more follow] | [code, fact, ...] | [105 to 108, age_ms]
+part       [200, epoch, whether more follow] | [code, detail, ...] | [105 to 108, age_ms]
 row        [key, version, value or nil]
 =========  ============================================================================
 
@@ -47,7 +47,7 @@ from shardkv.protocol.fields import array, blob, flag, group_id, integer, option
 from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 from shardkv.protocol.reads import AGE_MS_MAX, ReadRejection, decode_refusal, encode_refusal
-from shardkv.types import Answer, Version
+from shardkv.types import Answer, KeyVersion
 
 LIST: Final = "list"
 """The RPC method name."""
@@ -65,7 +65,7 @@ class ListEntry(NamedTuple):
     """
 
     key: bytes
-    version: Version
+    version: KeyVersion
     value: bytes | None = None
 
     @property

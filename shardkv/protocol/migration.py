@@ -13,9 +13,9 @@ method           request                               response
 
 `gid` is the group that receives the request. Any of its replicas can respond, using its applied and
 therefore committed state. `end` is the total number of change rows, and is reported only for a
-frozen shard. The transfer ID (`copy_id`) in a response identifies the transfer that the group is
-receiving or sending, and is 0 if there is none. `leader` is the address of the group's leader, or
-"" if the replica does not know it.
+frozen shard. The transfer ID (`transfer_id`) in a response identifies the transfer that the group
+is receiving or sending, and is 0 if there is none. `leader` is the address of the group's leader,
+or "" if the replica does not know it.
 
 Every request is safe to retry. The only one with a side effect is a pull that requests the freeze.
 The source's leader grants it if little data remains or if the transfer is not converging
@@ -43,7 +43,7 @@ from shardkv.protocol.fields import (
     uint,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
-from shardkv.types import NO_COPY, Code, CopyId
+from shardkv.types import NO_TRANSFER, Code, TransferId
 
 PULL: Final = "shard.pull"
 TAKEOVER: Final = "shard.settled"
@@ -57,8 +57,8 @@ class PullRequest(NamedTuple):
     gid: GroupId
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId = NO_COPY
-    """The transfer that `cursor` belongs to, or NO_COPY before the first chunk."""
+    transfer_id: TransferId = NO_TRANSFER
+    """The transfer that `cursor` belongs to, or NO_TRANSFER before the first chunk."""
     cursor: bytes = b""
     """The `next_cursor` of the previous chunk."""
     bytes_max: int = CHUNK_BYTES_MAX
@@ -93,7 +93,7 @@ class TakeoverRequest(NamedTuple):
 class TakeoverReply(NamedTuple):
     taken_over: bool
     config_number: int  # the configuration that the group has applied
-    copy_id: CopyId = NO_COPY  # the transfer that the group is receiving or sending
+    transfer_id: TransferId = NO_TRANSFER  # the transfer that the group is receiving or sending
     leader: str = ""
 
 
@@ -107,9 +107,9 @@ def _check_cursor(value: Any) -> bytes:
 
 
 _SHARD_FIELDS: Final = (uint("gid", 1, GID_MAX), shard_id, config_number)
-_copy_id: Final = uint("transfer ID")  # may be NO_COPY
+_transfer_id: Final = uint("transfer ID")  # may be NO_TRANSFER
 decode_pull: Final = message(
-    PullRequest, *_SHARD_FIELDS, _copy_id, _check_cursor, uint("bytes_max", 1, CHUNK_BYTES_MAX),
+    PullRequest, *_SHARD_FIELDS, _transfer_id, _check_cursor, uint("bytes_max", 1, CHUNK_BYTES_MAX),
     flag("freeze flag"),
 )  # fmt: skip
 
@@ -157,5 +157,5 @@ def encode_takeover_reply(reply: TakeoverReply) -> bytes:
 
 
 decode_takeover_reply: Final = message(
-    TakeoverReply, flag("settled flag"), uint("config number"), _copy_id, string("leader")
+    TakeoverReply, flag("settled flag"), uint("config number"), _transfer_id, string("leader")
 )

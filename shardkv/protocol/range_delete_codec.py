@@ -49,18 +49,18 @@ class StepResult(NamedTuple):
 def encode_step(result: StepResult, is_deferred: bool = False) -> tuple[int, ...]:
     key = result.resume or b""
     words = [b"\1" + key[at : at + _WORD_BYTES] for at in range(0, len(key), _WORD_BYTES)]
-    facts = (result.deleted, *[int.from_bytes(word, "big") for word in words])
-    return (*facts, 0) if is_deferred else facts
+    details = (result.deleted, *[int.from_bytes(word, "big") for word in words])
+    return (*details, 0) if is_deferred else details
 
 
-def is_deferred_step(facts: Sequence[int]) -> bool:
+def is_deferred_step(details: Sequence[int]) -> bool:
     """Return whether the client must handle the key at which a step ended."""
-    return len(facts) > 1 and facts[-1] == 0
+    return len(details) > 1 and details[-1] == 0
 
 
-def decode_step(facts: Sequence[int]) -> StepResult:
-    words = [word.to_bytes((word.bit_length() + 7) // 8, "big")[1:] for word in facts[1:]]
-    return StepResult(facts[0], b"".join(words) or None)
+def decode_step(details: Sequence[int]) -> StepResult:
+    words = [word.to_bytes((word.bit_length() + 7) // 8, "big")[1:] for word in details[1:]]
+    return StepResult(details[0], b"".join(words) or None)
 
 
 def format_of(command: DeleteRange) -> int:

@@ -3,7 +3,7 @@
 =========  ===========================================================================
 request    [format, gid, config number, stale, age_ms_max, [[key, epoch, index], ...]]
 response   [format, status, config number, applied, [result, ...]]
-result     [200, version, value or nil, epoch] | [code, fact, ...] | [105 to 108, age_ms]
+result     [200, version, value or nil, epoch] | [code, detail, ...] | [105 to 108, age_ms]
            | [110, reason]: permission denied
 =========  ===========================================================================
 
@@ -42,7 +42,7 @@ from shardkv.protocol.kv import (
     message,
     pack,
 )
-from shardkv.types import Answer, Code, Row, Version
+from shardkv.types import Answer, Code, KeyVersion, Row
 
 READ: Final = "read"
 """The RPC method name."""
@@ -150,20 +150,20 @@ _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReaso
 def encode_refusal(result: Answer | ReadRejection) -> tuple[object, ...]:
     if isinstance(result, ReadRejection):
         return (result.failure, result.age_ms)
-    return (result.code, *result.facts)
+    return (result.code, *result.details)
 
 
 def decode_refusal(row: Any) -> Answer | ReadRejection:
     if type(row) is not list or not 1 <= len(row) <= 5:
         raise BadFrame("a result must be an array that starts with its code")
-    number, *facts = [integer("result field", field) for field in row]
+    number, *details = [integer("result field", field) for field in row]
     failure = _FAILURE_REASONS.get(number)
-    if failure is not None and len(facts) == 1:
-        return ReadRejection(failure, facts[0])
+    if failure is not None and len(details) == 1:
+        return ReadRejection(failure, details[0])
     code = _CODES.get(number)
     if code is None:
-        raise BadFrame(f"invalid result: code {number} with {len(facts)} fields")
-    return Answer(code, tuple(facts))
+        raise BadFrame(f"invalid result: code {number} with {len(details)} fields")
+    return Answer(code, tuple(details))
 
 
 _decode_value: Final = optional(blob("value", VALUE_BYTES_MAX))
@@ -173,7 +173,8 @@ def _decode_result(row: Any) -> Result:
     if type(row) is list and len(row) == 4 and row[0] == _ROW:
         _, version, value, epoch = row
         return ServedRow(
-            Row(_decode_value(value), Version(integer("version", version))), integer("epoch", epoch)
+            Row(_decode_value(value), KeyVersion(integer("version", version))),
+            integer("epoch", epoch),
         )
     if type(row) is list and row and row[0] == DENIED:
         return decode_denied(row)

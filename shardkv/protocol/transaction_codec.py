@@ -49,7 +49,7 @@ from shardkv.protocol.fields import (
     session_id,
     shard_id,
 )
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 FORMAT: Final = 2
 TWO_PHASE_FORMAT: Final = 3
@@ -282,7 +282,7 @@ def _decode_write(row: Any, version: int) -> BatchWrite | Addition:
     ttl_ms = None if ttl is None else _decode_ttl(ttl, version)
     octets("key", key, INTEGER_MAX)
     if if_version is not None:
-        if_version = Version(integer("if_version", if_version, 0))
+        if_version = KeyVersion(integer("if_version", if_version, 0))
     if number == _ADD:
         return Addition(key, integer("number", value, -INTEGER_MAX), if_version, ttl_ms)
     op = _OPS.get(integer("operation", number, 1))

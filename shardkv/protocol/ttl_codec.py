@@ -53,7 +53,7 @@ from shardkv.protocol.fields import (
 )
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT, commit_format
 from shardkv.protocol.two_phase_codec import prepare_format
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 FORMAT: Final = 3
 AT: Final = 35
@@ -136,7 +136,9 @@ def _decode_renew_ttls(fields: list[Any]) -> RenewTtls:
     lowest = 1 if is_renewal else 0
     renewal = RenewTtls(
         shard_id(shard),
-        tuple([(decode_key(key), Version(integer("version", raw, lowest))) for key, raw in pairs]),
+        tuple(
+            [(decode_key(key), KeyVersion(integer("version", raw, lowest))) for key, raw in pairs]
+        ),
     )
     if is_renewal:
         if fields[0] != FORMAT:

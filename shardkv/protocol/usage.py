@@ -49,7 +49,7 @@ class ScanRequest(NamedTuple):
     """Each shard, and the key to continue after, which is empty at the start."""
 
 
-class ShardStep(NamedTuple):
+class ShardScanResult(NamedTuple):
     """What one step found in one shard."""
 
     keys: int = 0
@@ -60,11 +60,11 @@ class ShardStep(NamedTuple):
     after: bytes = b""
     """The key to continue after, or empty if the shard is finished."""
     refusal: tuple[int, ...] = ()
-    """The code and facts of an `Answer` if the shard is not served here."""
+    """The code and details of an `Answer` if the shard is not served here."""
 
 
 class ScanReply(NamedTuple):
-    shards: tuple[ShardStep, ...] = ()
+    shards: tuple[ShardScanResult, ...] = ()
     """The results for the first cursors. It is empty if this replica cannot serve reads now."""
     prefixes: tuple[tuple[bytes, int, int], ...] = ()
     """Every prefix that the step saw, with its number of keys and their size."""
@@ -85,7 +85,7 @@ class HotReply(NamedTuple):
 
 
 class ShardBytes(NamedTuple):
-    """The size of one shard. See `ShardStep`."""
+    """The size of one shard. See `ShardScanResult`."""
 
     shard: int
     size: int

@@ -1,7 +1,7 @@
 """Messages of the `verify.*` RPCs, which check that the replicas of a group are consistent.
 
-- `BeginDigest` -> `DigestStarted`. The replica waits for a marker entry in its group's log. When it
-  applies the marker, it takes a snapshot of its state and hashes it incrementally.
+- `BeginDigest` -> `BeginDigestReply`. The replica waits for a marker entry in its group's log. When
+  it applies the marker, it takes a snapshot of its state and hashes it incrementally.
 - `AppendMarker` -> `MarkerPosition`. The group's leader appends a marker to the log.
 - `ProgressQuery` -> `VerifyProgress`. The replica reports its progress.
 - `DiscardReplica` -> `ReplicaDiscarded`. The replica has diverged from the others, so it stops and
@@ -33,7 +33,7 @@ class BeginDigest(NamedTuple):
     bytes_per_second: int  # the read rate limit
 
 
-class DigestStarted(NamedTuple):
+class BeginDigestReply(NamedTuple):
     """Reply that the replica is waiting for a marker."""
 
     ticket: int

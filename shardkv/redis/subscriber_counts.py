@@ -30,7 +30,7 @@ from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.keyspace_commands import literal_prefix
 from shardkv.redis.store_client import StoreClient, for_each_key
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 log = logging.getLogger("shardkv.redis")
 REGISTRATION_SECONDS: Final = 30.0
@@ -101,7 +101,7 @@ class Registrar:
         self._kv, self._local = kv, local
         self._owner = local.new_owner()
         self._counts: Counter[bytes] = Counter()
-        self._versions: dict[bytes, Version] = {}
+        self._versions: dict[bytes, KeyVersion] = {}
         self._dirty: dict[bytes, None] = {}
         self._reuse_seconds = 0.0  # The longest reuse time of any dirty key.
         self._wake = asyncio.Event()

@@ -83,7 +83,7 @@ from shardkv.protocol.range_delete_codec import (
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows
 
@@ -122,13 +122,13 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
 }  # fmt: skip
 """Each type with all of its operations, and the shortest sequence with the same result."""
 
-BASE, STAMP = store.BaseVersion(Version(7)), store.WriteStamp(0xABCDEF, 2)
+BASE, STAMP = store.BaseVersion(KeyVersion(7)), store.WriteStamp(0xABCDEF, 2)
 KEPT_WRITES = {
     "a put": KeyHints(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
     "a delete that was sent, and a put behind it": KeyHints(
         head=Hint(None, BASE, is_plain=True),
         dedup_id=DedupId(SessionId(3), 5),
-        later=Hint(b"milk", store.BaseVersion(Version(0), 9), STAMP),
+        later=Hint(b"milk", store.BaseVersion(KeyVersion(0), 9), STAMP),
     ),
     "a sibling": KeyHints(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
 }
@@ -362,8 +362,8 @@ FINE: tuple[store.Command, ...] = (
         (),
         (store.BatchWrite(store.Op.APPEND, b"key", b"value", None, store.KEEP_TTL_MS),),
     ),
-    store.RenewTtls(ShardId(3), ((b"key", Version(4)),), (999,), SessionId(7), 2, 1),
-    store.Chunk(ShardId(3), ConfigNumber(3), CopyId(12), b"a", b"q", ((b"p", b"part"),), 4),
+    store.RenewTtls(ShardId(3), ((b"key", KeyVersion(4)),), (999,), SessionId(7), 2, 1),
+    store.Chunk(ShardId(3), ConfigNumber(3), TransferId(12), b"a", b"q", ((b"p", b"part"),), 4),
 )
 """Commands of format 4."""
 GROUP = controller.JoiningGroup(G1, UUID, (GroupMember(NodeId("n1"), "a:1"),), 2)
@@ -456,7 +456,7 @@ def samples() -> dict[str, Sample]:
         lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
         (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
-    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", Version(7), 900),))
+    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", KeyVersion(7), 900),))
     found["wire: reply with a value and its life"] = (
         kv.encode_reply(living),
         kv.decode_reply,

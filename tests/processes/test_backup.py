@@ -205,22 +205,22 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
 
     async def before() -> int:
         opened = await ask(cluster, OpenSession(shard))
-        named = append(opened.facts[0], 1, b"one ")._replace(once=name)
+        named = append(opened.details[0], 1, b"one ")._replace(once=name)
         assert (await ask(cluster, named)).code is Code.OK
-        return opened.facts[0]
+        return opened.details[0]
 
     old = run(before())
     assert cluster.cli("backup", str(tmp_path / "b")).status == 0
-    late = run(ask(cluster, OpenSession(shard))).facts[0]
+    late = run(ask(cluster, OpenSession(shard))).details[0]
     new = restored(tmp_path / "b", tmp_path / "new")
 
     async def after() -> None:
         again = await ask(new, append(old, 1, b"one "))
-        assert (again.code, again.facts) == (Code.OK, (1,)), "expected the original result"
+        assert (again.code, again.details) == (Code.OK, (1,)), "expected the original result"
         assert (await ask(new, append(late, 1, b"lost "))).code is Code.SESSION_EXPIRED
-        other = (await ask(new, OpenSession(shard))).facts[0]
+        other = (await ask(new, OpenSession(shard))).details[0]
         assert other > late + 2**31
-        assert (await ask(new, append(other, 1, b"one ")._replace(once=name))).facts == (1,)
+        assert (await ask(new, append(other, 1, b"one ")._replace(once=name))).details == (1,)
         assert (await ask(new, append(old, 2, b"two "))).code is Code.OK
         async with aio.connect(new.endpoints) as kv:
             assert await kv.get(key) == b"one two "

@@ -41,7 +41,17 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Append, BatchOperation, Code, Delete, Put, Row, SessionId, Version
+from shardkv.types import (
+    Answer,
+    Append,
+    BatchOperation,
+    Code,
+    Delete,
+    KeyVersion,
+    Put,
+    Row,
+    SessionId,
+)
 from tests.support.processes import (
     Cluster,
     Seen,
@@ -180,7 +190,7 @@ class RawClient:
         reply = await self.send(key, encode(OpenSession(self.shard(key))))
         answer = reply.results[0]
         assert isinstance(answer, Answer) and answer.code is Code.OK
-        return SessionId(answer.facts[0])
+        return SessionId(answer.details[0])
 
     def put(self, key: bytes, value: bytes, session: int = 1) -> bytes:
         """Send the first put of a session."""
@@ -445,7 +455,7 @@ def test_session_applies_each_sequence_number_once(cluster: Cluster) -> None:
                 assert isinstance(answer, Answer)
                 return answer
 
-            first = (await put(b"a", 1)).facts[0]
+            first = (await put(b"a", 1)).details[0]
             async with nothing_happens(cluster, logged=True):
                 assert await put(b"a", 1) == Answer(Code.OK, (first,)), (
                     "expected the recorded result"
@@ -457,7 +467,7 @@ def test_session_applies_each_sequence_number_once(cluster: Cluster) -> None:
             assert (await put(b"b", 2, floor=1)).code is Code.SEQUENCE_STALE
             assert (await put(b"a", 1)).code is Code.SEQUENCE_STALE
             (row,) = (await hand.send(key, Get(key))).results
-            assert row == Row(b"ac", Version(first + 1))
+            assert row == Row(b"ac", KeyVersion(first + 1))
 
     run(scenario())
 

@@ -48,8 +48,8 @@ async def lock(kv: aio.Clerk, key: bytes) -> None:
                 return reply.results[0]
         raise AssertionError(f"group {gid} does not answer")
 
-    session = SessionId((await ask(shard, OpenSession(shard))).facts[0])
-    at_home = SessionId((await ask(home, OpenSession(home))).facts[0])
+    session = SessionId((await ask(shard, OpenSession(shard))).details[0])
+    at_home = SessionId((await ask(home, OpenSession(home))).details[0])
     write = BatchWrite(Op.PUT, key, b"never")
     part = Prepare(shard, session, 1, 1, TransactionId(home, at_home, 1), 1, (), (write,))
     assert (await ask(shard, part)).code is Code.OK

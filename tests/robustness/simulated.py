@@ -230,7 +230,7 @@ class SimulatedDeployment:
         )
         if node.hint_queue is not None and front.clerk is not None:
             front.clerk._internals.hints.use_node(HintedHandoffService(node.hint_queue).execute)
-        self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
+        self._typed = TypedAuthenticator(lambda: front.clerk, front.details, front.logins)
         return front
 
     async def _settle(self) -> None:

@@ -25,7 +25,7 @@ _ROWS = (
     (
         "L03", "an import with `if_absent` overwrites a key with a collection",
         PREFIX + "a_key_that_appears_during_its_import_is_kept[collection-import_as_command]",
-        Edit("shardkv.client.row_import", "Version(0) if if_absent else None", "None"),
+        Edit("shardkv.client.row_import", "KeyVersion(0) if if_absent else None", "None"),
     ),
     (
         "L04", "a point is accepted although a commit index changed",

@@ -48,7 +48,7 @@ def rows() -> list[Row]:
                 "self._track,"), ("test",),
             tests(SCENARIOS + "isolated_node_keeps_keys_and_hints_across_restart")),
         Row("M10", "a merge deletes a sibling that has changed since it was read",
-            Edit(COPIES, "checks.append(VersionCheck(copy.key, copy.version))", "pass"), ("test",),
+            Edit(COPIES, "checks.append(Version(copy.key, copy.version))", "pass"), ("test",),
             tests(MERGING)),
         Row("M11", "a merge deletes keys that are not siblings of its key",
             Edit(COPIES, " or original_of(copy.key) != key", ""), ("test",), tests(MERGING)),

@@ -22,7 +22,7 @@ from shardkv.group.statemachine.rows import SESSIONS
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Chunk, cursor_counter
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.types import NO_COPY, Answer, Append, Code, Put
+from shardkv.types import NO_TRANSFER, Answer, Append, Code, Put
 from tests.scorecard.trials import Row, cluster, first_of, model, tests
 from tests.shardkv.group.migration import test_migration_model as migration
 from tests.support import migration_model
@@ -58,8 +58,8 @@ def old_numbers(held: Any, command: Chunk, rows: Any) -> Chunk:
 
 def any_copy_and_cursor(held: Any, command: Chunk, rows: Any) -> Chunk:
     record = held.record
-    copy_id = command.copy_id if record.copy_id == NO_COPY else record.copy_id
-    return command._replace(copy_id=copy_id, cursor=record.cursor)
+    transfer_id = command.transfer_id if record.transfer_id == NO_TRANSFER else record.transfer_id
+    return command._replace(transfer_id=transfer_id, cursor=record.cursor)
 
 
 def repeated_overwrites(held: Any, command: Chunk, rows: Any) -> Chunk:

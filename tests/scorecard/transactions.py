@@ -128,7 +128,7 @@ def unfinished_goes_with_its_session(patch: pytest.MonkeyPatch, *, parts: bool) 
 
     def broken(self: StoreMachine, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
         answer = expire(self, held, command, rows)
-        if answer.code is Code.OK and answer.facts[0]:
+        if answer.code is Code.OK and answer.details[0]:
             noting = self.track_changes(held, rows)
             gone = [session for session, _ in command.idle]
             for id_ in [id_ for id_ in held.txns.commit_records if id_.session in gone]:

@@ -12,7 +12,7 @@ import shardkv
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.lists import ListEntry
 from shardkv.sync import METHOD_HINTS, METHOD_NAMES, Store
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 SHARED = [
     name
@@ -81,7 +81,7 @@ def test_shared_docstrings_do_not_mention_async(name: str) -> None:
 def test_type_checkers_know_what_is_returned(tmp_path: Path) -> None:
     """`make lint` checks the types, and this test checks the values."""
     with shardkv.open(tmp_path / "store", shards=4) as kv:
-        assert assert_type(kv.put("a", "1"), Version) == 1
+        assert assert_type(kv.put("a", "1"), KeyVersion) == 1
         assert assert_type(kv.get("a"), bytes | None) == b"1"
         assert assert_type(kv.get("b", 7), bytes | int) == 7
         assert assert_type(kv.get_many(["a"]), dict[str, bytes | None]) == {"a": b"1"}

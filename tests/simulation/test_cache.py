@@ -113,8 +113,8 @@ def with_isolated_watch(scenario: Callable[[Cache, Clerk, asyncio.Event], Awaita
 
         transport, watcher = network.transport(Address("late")), Address("watcher")
         controller = ControllerClient(transport, cluster.controllers, Random(1))
-        questions = partial(network.transport, watcher)
-        kv = Late(transport, controller, rng=Random(2), questions=questions)
+        new_transport = partial(network.transport, watcher)
+        kv = Late(transport, controller, rng=Random(2), new_transport=new_transport)
         cache = await kv.cache("", max_age=HOUR)
         network.isolate(watcher, [node.address for node in cluster.nodes.values()])
         await asyncio.sleep(20)  # the pending long poll has returned by now

@@ -31,7 +31,7 @@ def test_cross_group_transactions_continue_after_session_expiry() -> None:
         idle = tuple([(SessionId(session), last) for session, last in known])
         answer = await server.rsm.submit(encode(ExpireSessions(home, idle)))
         assert answer.code is Code.OK
-        assert answer.facts == (len(idle),)
+        assert answer.details == (len(idle),)
 
         for _ in range(2):
             await clerk.txn([], writes, timeout=5.0)

@@ -14,7 +14,7 @@ from shardkv.errors import ShardKVError, TooStale
 from shardkv.file_errors import FileReplaced
 from shardkv.node import file_gc
 from shardkv.protocol.files import HEAD, HIDDEN
-from shardkv.types import Row, Version
+from shardkv.types import KeyVersion, Row
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
 
@@ -50,7 +50,7 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
 
         async def behind(key: bytes, timeout: float | None = None) -> Row:
             asked.append((key, True))
-            return Row(None, Version(0)) if key.endswith(b"3") else await near(key, timeout)
+            return Row(None, KeyVersion(0)) if key.endswith(b"3") else await near(key, timeout)
 
         async def leader(key: bytes, timeout: float | None = None) -> Row:
             asked.append((key, False))

@@ -174,7 +174,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
     async def scenario(sides: Sides) -> None:
         async def submit(command: OpenSession | Prepare) -> tuple[int, ...]:
             leader = next(server for server in sides.cluster.servers(1) if server.rsm.is_leader)
-            return (await leader.rsm.submit(encode(command))).facts
+            return (await leader.rsm.submit(encode(command))).details
 
         await sides.there.put(NEW, "salt")
         await sides.there.delete(NEW)

@@ -21,7 +21,7 @@ from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.idempotency import IdempotencyTable
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.types import Answer, Append, Code, Put, Version
+from shardkv.types import Answer, Append, Code, KeyVersion, Put
 from simulator import weaker_reads
 from simulator.cluster import SimCluster
 from simulator.convergence import check_clean_shutdown
@@ -136,7 +136,7 @@ def test_wrongly_evaluated_version_condition_breaks_c12(
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(cluster.gids[0])])
         await clerk.put("{a}key", "first")
-        version = Version(7 if broken is blind else 1)
+        version = KeyVersion(7 if broken is blind else 1)
         if together:
             await clerk.batch([Put("{a}other", "second"), Put("{a}key", "second", version)])
         else:

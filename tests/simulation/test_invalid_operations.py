@@ -15,7 +15,7 @@ from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.group.server import invalid_operations
 from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NO_MARK
-from shardkv.types import KEEP, Answer, Code, Version
+from shardkv.types import KEEP, Answer, Code, KeyVersion
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.redis_cluster import Error, World, run_with_gateways
 from tests.support.users import OPS, WRITER
@@ -86,7 +86,7 @@ def test_a_bad_renewal_fails_alone(version: int) -> None:
         clerk = world.ops
         good = await clerk.put("a", "1", ttl=60)
         bad, renewed, written = await asyncio.gather(
-            clerk._internals.renew_ttls({b"a": Version(version)}),
+            clerk._internals.renew_ttls({b"a": KeyVersion(version)}),
             clerk._internals.renew_ttls({b"a": good}),
             clerk.put("{a}b", "1", ttl=60, session=clerk.session()),
             return_exceptions=True,

@@ -14,7 +14,7 @@ from shardkv.group.server import locks
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.locks import QueueRequest, QueueStatus
 from shardkv.transactions import TxnResult
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
 from tests.support.clerks import plain_txn
@@ -69,7 +69,7 @@ def overtakes(patch: pytest.MonkeyPatch) -> None:
     """Create claims by conditional put, whose version may be lower than those of waiting claims."""
     put = Clerk.put
 
-    async def conditional(self: Clerk, key: Any, value: Any, **more: Any) -> Version:
+    async def conditional(self: Clerk, key: Any, value: Any, **more: Any) -> KeyVersion:
         if b"/lock/" in bytes(key if isinstance(key, bytes) else key.encode()):
             more["if_version"] = 0
         return await put(self, key, value, **more)

@@ -187,7 +187,7 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
         await asyncio.sleep(1.5)
         source = next(server for server in world.cluster.servers(ONE) if server.rsm.is_leader)
         record = source.machine.record(shard)
-        await source.rsm.submit(encode(Freeze(shard, record.number, record.copy_id)))
+        await source.rsm.submit(encode(Freeze(shard, record.number, record.transfer_id)))
         paused = world.paused_seconds()
         set_low_space(world, NEW, stays_low)
         await world.settled(seconds=3.0)

@@ -15,7 +15,7 @@ from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import OutcomeUnknown
 from shardkv.routing import SlotRouting
-from shardkv.types import Put, Version
+from shardkv.types import KeyVersion, Put
 from simulator.cluster import SimCluster
 
 
@@ -110,7 +110,7 @@ def test_hot_key_does_not_starve_snapshot_read(
         routing, names = SlotRouting(4), iter(b"key %d" % number for number in range(99))
         keys = [next(key for key in names if routing(key) == shard) for shard in shards]
         await clerk.txn([], [Put(key, "0") for key in keys])
-        loop, newest = asyncio.get_running_loop(), [Version(0)]
+        loop, newest = asyncio.get_running_loop(), [KeyVersion(0)]
 
         async def write() -> None:
             writer, _ = cluster.client()

@@ -98,7 +98,7 @@ def test_source_serves_shard_while_target_disk_is_full(
             await clerk.put(key, b"")
             await asyncio.sleep(0.12)
         # No writes meanwhile: too many of them would freeze the shard before the disks are full.
-        while source.record(shard).copy_id != target.record(shard).copy_id:  # noqa: ASYNC110
+        while source.record(shard).transfer_id != target.record(shard).transfer_id:  # noqa: ASYNC110
             await asyncio.sleep(0.12)
         fill_disks(cluster, placement[TWO])
 

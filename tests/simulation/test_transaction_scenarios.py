@@ -363,7 +363,7 @@ def test_transaction_is_not_repeated_after_session_expiry() -> None:
         known = server.machine.scan_sessions(server.replica.store.reader, scene.home)
         idle = tuple([(SessionId(session), last) for session, last in known])
         answer = await server.rsm.submit(encode(ExpireSessions(scene.home, idle)))
-        assert answer.facts == (len(idle),)
+        assert answer.details == (len(idle),)
         cluster.network.heal()
 
         assert await transferring is None

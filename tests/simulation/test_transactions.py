@@ -61,7 +61,9 @@ def half_of_it(patch: pytest.MonkeyPatch) -> None:
         last = parts[-1]._replace(writes=())
         answer = transact(self, (*parts[:-1], last), rows)
         missing = sum(3 if hasattr(write, "number") else 1 for write in parts[-1].writes)
-        return answer._replace(facts=answer.facts + (1,) * missing) if not answer.code else answer
+        return (
+            answer._replace(details=answer.details + (1,) * missing) if not answer.code else answer
+        )
 
     patch.setattr(transactions, "transact", broken)
 

@@ -16,7 +16,7 @@ from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
 from shardkv.client.clerk import Clerk
 from shardkv.group.server import change_feed
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from simulator.cluster import SimCluster
 from simulator.watch_runs import Watcher
 from tests.support.seeds import some
@@ -55,7 +55,7 @@ class Store:
     def __init__(self, kv: Clerk, rng: Random) -> None:
         self.kv = kv
         self.rng = rng
-        self.there: dict[bytes, Version] = {}
+        self.there: dict[bytes, KeyVersion] = {}
         self.followers: list[Watcher] = []
         self.tasks: list[asyncio.Task[None]] = []
 

@@ -16,7 +16,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, TooStale, Unavailable, VersionMismatch
 from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, Row, Version
+from shardkv.types import ABSENT, KeyVersion, Row
 from simulator.cluster import SimCluster, SimNode
 from simulator.scenario import ScenarioConfig, play
 from simulator.workload import WorkloadConfig
@@ -238,7 +238,7 @@ def test_a_token_carries_a_session_to_another_process() -> None:
         for _ in range(9):
             later = other.session(str(session))
             row = await other.get_row(KEY, consistency="stale", max_age=60, session=later)
-            assert row == Row(b"new", Version(2))
+            assert row == Row(b"new", KeyVersion(2))
 
     run_scenario(test_body)
 

@@ -139,7 +139,7 @@ class Http(Python):
 
 class Grpc(Http):
     async def service(self, method):
-        typed = TypedAuthenticator(lambda: self.front.clerk, self.front.facts, self.front.logins)
+        typed = TypedAuthenticator(lambda: self.front.clerk, self.front.details, self.front.logins)
         return await typed.authorize(
             method, SimpleNamespace(authorization=(), address="127.0.0.1", names=())
         )

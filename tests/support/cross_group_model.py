@@ -419,7 +419,7 @@ class Client:
         told = yield from send_with_retries([OpenSession(shard) for shard in missing], 9)
         for shard, answer in zip(missing, told, strict=True):
             if answer.code is Code.OK:
-                self.sessions[shard] = SessionId(answer.facts[0])
+                self.sessions[shard] = SessionId(answer.details[0])
         return all(answer.code is Code.OK for answer in told)
 
     def live(self, jobs: int) -> Exchange:

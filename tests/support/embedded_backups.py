@@ -12,11 +12,15 @@ from raft.types import EntryId
 from shardkv import aio
 from shardkv.cluster.backup.create import ConsistentCut, GroupCut
 from shardkv.cluster.backup.files import BackupWriter
-from shardkv.cluster.backup.rows import Contents, RowReader
+from shardkv.cluster.backup.rows import GroupSummary, RowReader
 from shardkv.node import embedded
 
 EMPTY_CUT = ConsistentCut(
-    0, 4, {0: GroupCut(bytes(16), EntryId(1, 1), 1, ("n1",), Contents(1, None, (), 0, 0))}, 3, True
+    0,
+    4,
+    {0: GroupCut(bytes(16), EntryId(1, 1), 1, ("n1",), GroupSummary(1, None, (), 0, 0))},
+    3,
+    True,
 )
 """The cut of a cluster without groups."""
 

@@ -159,15 +159,15 @@ class FakeStore:
     def freeze(self, shard: ShardId) -> None:
         """Freeze the shard at its source, which then rejects all requests for it."""
         for group in self.groups.values():
-            phase, number, _, _, _, copy_id, *_ = group.machine.record(shard)
+            phase, number, _, _, _, transfer_id, *_ = group.machine.record(shard)
             if phase is Phase.MOVING:
-                assert group.apply(encode(Freeze(shard, number, copy_id))).code == 0
+                assert group.apply(encode(Freeze(shard, number, transfer_id))).code == 0
 
     def copy(self, group: FakeGroup, shard: ShardId, source: FakeGroup) -> None:
         """Transfer a shard: freeze it at the source, copy every chunk, and install it."""
         self.freeze(shard)
         record = source.machine.record(shard)
-        number, copy_id, cursor = record.number, record.copy_id, b""
+        number, transfer_id, cursor = record.number, record.transfer_id, b""
         while True:
             pulled = source.machine.pull(
                 source.rows, PullRequest(source.machine.gid, shard, number, cursor=cursor)
@@ -177,7 +177,7 @@ class FakeStore:
                 break
             assert group.apply(encode(pulled.chunk)).code == 0
             cursor = pulled.chunk.next_cursor
-        assert group.apply(encode(Install(shard, number, copy_id, pulled.end))).code == 0
+        assert group.apply(encode(Install(shard, number, transfer_id, pulled.end))).code == 0
 
     def value(self, key: bytes) -> bytes | None:
         """Return the key's value in the group that owns its shard."""

@@ -11,12 +11,12 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import read_siblings
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from simulator.cluster import SimCluster
 from simulator.knobs import Knobs, applied_knobs
 from tests.support.older_nodes import run_as_older
 
-KEPT = HintedWriteResult(Version(0), "n1")
+KEPT = HintedWriteResult(KeyVersion(0), "n1")
 IDLE_SECONDS = 20.0
 """Sessions expire after this long, far sooner than in production."""
 

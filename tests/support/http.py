@@ -250,7 +250,7 @@ class SimFront:
         self.node = node
         self.state = "running"
         boot = node.host._boot
-        self._admin = AdminService(self.facts, boot, node.host, node.assembly, Random(2))
+        self._admin = AdminService(self.details, boot, node.host, node.assembly, Random(2))
         if node._cluster.heal is None:
             self._admin.serve(node.transport)
 
@@ -312,7 +312,7 @@ class SimFront:
             (measures.total, measures.errors),
         )
 
-    def facts(self) -> NodeStatus:
+    def details(self) -> NodeStatus:
         assert self.node.assembly is not None and self.node.host is not None
         view = self.node.assembly.feed.view
         return NodeStatus(

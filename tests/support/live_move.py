@@ -90,8 +90,8 @@ class LiveMove:
             raise_level(group, level)
         assert self.destination.entry(first) == [DONE]
 
-    def copy_id(self, shard):
-        return self.source.leader.machine.record(shard).copy_id
+    def transfer_id(self, shard):
+        return self.source.leader.machine.record(shard).transfer_id
 
     def owner(self, shard):
         is_installed = self.destination.leader.machine.serves(shard)
@@ -139,7 +139,9 @@ class LiveMove:
                     yield "catching up"
                 else:
                     yield "before the freeze"
-                    assert self.source.entry(Freeze(shard, NUMBER, self.copy_id(shard))) == [DONE]
+                    assert self.source.entry(Freeze(shard, NUMBER, self.transfer_id(shard))) == [
+                        DONE
+                    ]
                     continue
                 self._pull(shard)
         else:
@@ -164,7 +166,7 @@ class LiveMove:
         if pull is None:
             return
         request = migration.PullRequest(
-            pull.source, shard, pull.number, pull.copy_id, pull.cursor, self.chunk_bytes
+            pull.source, shard, pull.number, pull.transfer_id, pull.cursor, self.chunk_bytes
         )
         reply = self._serve(migration.decode_pull(migration.encode_pull(request)))
         commands = []

@@ -43,7 +43,7 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import ABSENT, DONE, Answer, Code, Row, SessionId, Version
+from shardkv.types import ABSENT, DONE, Answer, Code, KeyVersion, Row, SessionId
 from tests.support.stores import A, B, C, Group, History, configure
 
 NSHARDS = 4
@@ -151,7 +151,7 @@ class Model:
         else:
             version = (old.version or self.highest_deleted) + 1
         self.highest = max(self.highest, version)
-        self.data[command.key] = Row(value, Version(version))
+        self.data[command.key] = Row(value, KeyVersion(version))
         return Answer(Code.OK, (version,))
 
 
@@ -220,15 +220,15 @@ class World:
         """Pull the chunk that follows one that is not staged yet."""
         peer = replica.machine.record(chunk.shard).peer
         if peer:
-            ahead = Pull(chunk.shard, chunk.number, peer, chunk.copy_id, chunk.next_cursor)
+            ahead = Pull(chunk.shard, chunk.number, peer, chunk.transfer_id, chunk.next_cursor)
             self.bag += [Proposal(gid, command) for command in self.carry_out(ahead)]
 
     def rush(self) -> None:
         """Propose a step without checking whether it is due."""
         rng, gid = self.rng, self.rng.choice(GIDS)
         for shard, record in self.replica(gid).machine.migrating:
-            copy = (shard, record.number, record.copy_id)
-            if record.copy_id and record.phase is Phase.ARRIVING:
+            copy = (shard, record.number, record.transfer_id)
+            if record.transfer_id and record.phase is Phase.ARRIVING:
                 self.bag.append(Proposal(record.peer, Freeze(*copy)))
             elif record.phase is Phase.MOVING:
                 kind = rng.choice((RestartTransfer, RestartTransfer, Freeze))
@@ -254,13 +254,13 @@ class World:
                 return [step]
 
     def pull(self, step: Pull) -> list[Command]:
-        shard, number, source, copy_id, cursor = step
+        shard, number, source, transfer_id, cursor = step
         donor = self.replica(source)
         near = cursor_counter(cursor) is not None
         if near and donor.machine.record(shard).phase is Phase.MOVING and self.rng.random() < 0.3:
-            self.bag.append(Proposal(source, Freeze(shard, number, copy_id)))
+            self.bag.append(Proposal(source, Freeze(shard, number, transfer_id)))
         limit = self.rng.choice((1, 40, 200, 10_000))
-        request = PullRequest(source, shard, number, copy_id, cursor, limit)
+        request = PullRequest(source, shard, number, transfer_id, cursor, limit)
         pulled = donor.machine.pull(donor.rows, request)
         if isinstance(pulled, Answer):
             return []
@@ -303,7 +303,7 @@ class World:
 
     def write(self, value: bytes) -> BatchWrite:
         op = self.rng.choice((Op.PUT, Op.PUT, Op.APPEND, Op.APPEND, Op.DELETE))
-        version = Version(self.rng.randint(0, 4)) if self.rng.random() < 0.2 else None
+        version = KeyVersion(self.rng.randint(0, 4)) if self.rng.random() < 0.2 else None
         return BatchWrite(op, self.rng.choice(KEYS), b"" if op is Op.DELETE else value, version)
 
     def repeat(self) -> None:
@@ -404,7 +404,7 @@ class World:
                 if isinstance(command, Chunk) and changed:
                     if any(value is None for _, value in command.rows):
                         self.saw("staged row deleted")
-                    if before[command.shard].copy_id not in (0, command.copy_id):
+                    if before[command.shard].transfer_id not in (0, command.transfer_id):
                         self.saw("staging begun again")
 
     def check_record(

@@ -15,9 +15,8 @@ from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnResult
-from shardkv.transactions import Version as Check
-from shardkv.types import ABSENT, Row, Version
+from shardkv.transactions import Check, TxnResult
+from shardkv.types import ABSENT, KeyVersion, Row
 
 PREFIX = b"p" * DATA_KEY_BYTES
 
@@ -72,10 +71,10 @@ class Keys:
         if lost:
             raise OutcomeUnknown("lost")
 
-    def write(self, key: bytes, value: bytes, ttl: float | None = None) -> Version:
+    def write(self, key: bytes, value: bytes, ttl: float | None = None) -> KeyVersion:
         self.version += 1
-        self.lives[key] = ExpiringRow(Row(value, Version(self.version)), ttl, self.loop.time())
-        return Version(self.version)
+        self.lives[key] = ExpiringRow(Row(value, KeyVersion(self.version)), ttl, self.loop.time())
+        return KeyVersion(self.version)
 
     def expect(self, key: bytes, wanted: int | None) -> None:
         now = self.now(key).version
@@ -90,7 +89,7 @@ class Keys:
         ttl: float | None = None,
         if_version: int | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         lost = await self.on_its_way(writes=True)
         self.expect(key, if_version)
         version = self.write(key, value, ttl)
@@ -99,7 +98,7 @@ class Keys:
 
     async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: int | None, timeout: float | None
-    ) -> Version:
+    ) -> KeyVersion:
         return await self.put(key, value, if_version=if_version)
 
     async def delete(
@@ -146,7 +145,7 @@ class Keys:
         return ABSENT if self.rng.random() < 0.1 else await self.read_row(key, timeout)
 
     async def set_ttls(
-        self, keys: Mapping[bytes, Version], ms: int | None, *, timeout: float | None = None
+        self, keys: Mapping[bytes, KeyVersion], ms: int | None, *, timeout: float | None = None
     ) -> Sequence[bytes]:
         lost = await self.on_its_way(writes=True)
         gone = []

@@ -22,7 +22,7 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Chunk, Command, Configure, Mutation, Op, OpenSession
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import DONE, Answer, Code, Generation, Row, SessionId, Version
+from shardkv.types import DONE, Answer, Code, Generation, KeyVersion, Row, SessionId
 from tests.support.memory_rows import MemoryRows
 
 A, B, C = GroupId(1), GroupId(2), GroupId(3)
@@ -122,7 +122,7 @@ class Group:
     def open(self, shard: ShardId = S0) -> SessionId:
         answer = self.apply(OpenSession(shard))
         assert answer.code is Code.OK, answer
-        return SessionId(answer.facts[0])
+        return SessionId(answer.details[0])
 
     def get(self, key: bytes, shard: ShardId = S0) -> Row | Answer:
         return self.machine.get(self.rows, shard, key)
@@ -185,7 +185,7 @@ def put(
     floor: int = 1,
     if_version: int | None = None,
 ) -> Mutation:
-    version = None if if_version is None else Version(if_version)
+    version = None if if_version is None else KeyVersion(if_version)
     return Mutation(Op.PUT, shard, SessionId(session), seq, floor, key, value, version)
 
 
@@ -199,12 +199,12 @@ def delete(session: int, seq: int, key: bytes, *, shard: ShardId = S0, floor: in
     return Mutation(Op.DELETE, shard, SessionId(session), seq, floor, key)
 
 
-def ok(*facts: int) -> Answer:
-    return Answer(Code.OK, facts)
+def ok(*details: int) -> Answer:
+    return Answer(Code.OK, details)
 
 
 def row(value: bytes, version: int) -> Row:
-    return Row(value, Version(version))
+    return Row(value, KeyVersion(version))
 
 
 def served() -> Group:

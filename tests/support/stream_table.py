@@ -587,7 +587,7 @@ async def grpc(trial: Trial, method: str, request: Any) -> AsyncIterator[Any]:
     front = await trial.node()
     token = bearer(USER)["authorization"].encode()
     caller = SimpleNamespace(authorization=(token,), address="127.0.0.1", names=())
-    authenticator = grpc_kv.TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
+    authenticator = grpc_kv.TypedAuthenticator(lambda: front.clerk, front.details, front.logins)
     service = await authenticator.authorize(method, caller)
     handler = getattr(service, re.sub(r"(?<=.)([A-Z])", r"_\1", method).lower())
     if not inspect.isasyncgenfunction(handler):

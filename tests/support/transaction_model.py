@@ -19,7 +19,7 @@ from shardkv.protocol.commands import (
     Participant,
     RaiseFeatureLevel,
 )
-from shardkv.types import ABSENT, Answer, Code, Row, SessionId, Version
+from shardkv.types import ABSENT, Answer, Code, KeyVersion, Row, SessionId
 from tests.support.migration_model import (
     ELSEWHERE,
     GIDS,
@@ -186,7 +186,7 @@ def added(model: Model, write: Addition) -> Answer:
         return Answer(Code.NOT_A_NUMBER)
     total = number + write.number
     text = str(total).encode()
-    code, given = model._write(BatchWrite(Op.PUT, write.key, text, Version(row.version)))
+    code, given = model._write(BatchWrite(Op.PUT, write.key, text, KeyVersion(row.version)))
     return Answer(code, (*given, abs(total), int(total < 0)))
 
 

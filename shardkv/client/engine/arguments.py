@@ -31,7 +31,7 @@ from shardkv.protocol.commands import (
     check_value,
 )
 from shardkv.protocol.files import HEAD, HIDDEN
-from shardkv.types import KEEP, Version
+from shardkv.types import KEEP, KeyVersion
 
 Key = TypeVar("Key", bound=bytes | str)
 T = TypeVar("T")
@@ -227,13 +227,13 @@ def to_bytes(value: object, what: str) -> bytes:
     raise InvalidArgument(f"{what} must be bytes or str, not {type(value).__name__}")
 
 
-def check_version(value: object) -> Version | None:
+def check_version(value: object) -> KeyVersion | None:
     """Validate an `if_version` argument."""
     if value is None:
         return None
     if type(value) is int:
         check_if_version(value)
-        return Version(value)
+        return KeyVersion(value)
     raise InvalidArgument(
         f"if_version must be an integer from 0 to {INTEGER_MAX}, not {type(value).__name__}"
     )

@@ -18,7 +18,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import NO_STAMP, BaseVersion, HintedWrite, Op, WriteStamp
 from shardkv.protocol.hinted_handoff import Conflict
 from shardkv.protocol.kv import Get, Result
-from shardkv.types import Answer, Code, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, SessionId
 
 PersistId = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Persists a write's session ID and sequence number. The future resolves when they are durable."""
@@ -76,7 +76,7 @@ class Delivery(Pending):
         if state.position or self.base is None:
             return state
         # A plain delete removed the base's version.
-        return BaseVersion(Version(0), self.base.position)
+        return BaseVersion(KeyVersion(0), self.base.position)
 
     @property
     def dedup_id(self) -> tuple[SessionId, int]:
@@ -227,5 +227,5 @@ class Deliveries(Operations):
 
 def _parse_base(answer: Answer) -> BaseVersion:
     """Return the key's state from a response. That of a plain write may lack the horizon."""
-    facts = answer.facts
-    return BaseVersion(Version(facts[0]), facts[1] if len(facts) > 1 else 0)
+    details = answer.details
+    return BaseVersion(KeyVersion(details[0]), details[1] if len(details) > 1 else 0)

@@ -158,8 +158,8 @@ class Route:
         """Follow a response that says the group does not serve the shard (see `redirects.py`)."""
         self.failure = f"group {gid} returned {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
-            number, source = answer.facts
+            number, source = answer.details
             return self.redirects.on_not_ready(view.config, shard, gid, number, GroupId(source))
         if answer.code is Code.WRONG_GROUP:
-            return self.redirects.on_wrong_group(view.config, shard, gid, answer.facts)
+            return self.redirects.on_wrong_group(view.config, shard, gid, answer.details)
         return RetryAction.BACK_OFF

@@ -25,7 +25,7 @@ from shardkv.protocol.command_codec import encode, encode_mutation
 from shardkv.protocol.commands import Batch, BatchWrite, IdempotencyKey, Op, OpenSession
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Get
 from shardkv.routing import Routing
-from shardkv.types import Answer, SessionId, Version
+from shardkv.types import Answer, KeyVersion, SessionId
 
 NO_SHARD: Final = ShardId(-1)
 """The shard of an operation until the first configuration provides the number of shards."""
@@ -72,7 +72,7 @@ class Pending:
         key: bytes | None,
         op: Op | None = None,
         value: bytes = b"",
-        if_version: Version | None = None,
+        if_version: KeyVersion | None = None,
         once: IdempotencyKey | None = None,
     ) -> None:
         self.future = future
@@ -110,7 +110,7 @@ class Pending:
 
     def parse_result(self, answer: Answer) -> Any:
         """Return the key's new version or, for a delete, that of its tombstone if it left one."""
-        return Version(answer.facts[-1] if answer.facts else 0)
+        return KeyVersion(answer.details[-1] if answer.details else 0)
 
     def to_wire(self) -> Get | bytes:
         """Return the wire form of the operation. A write carries its session's current floor."""
@@ -160,8 +160,8 @@ class BatchPending(Pending):
                 raise NotOneShard(at, other, shard, ONE_SHARD_RULE)
         return shard
 
-    def parse_result(self, answer: Answer) -> list[Version]:
-        return [Version(fact) for fact in answer.facts]
+    def parse_result(self, answer: Answer) -> list[KeyVersion]:
+        return [KeyVersion(detail) for detail in answer.details]
 
     def to_wire(self) -> bytes:
         session = self.session

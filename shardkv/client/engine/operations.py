@@ -637,12 +637,12 @@ class Operations:
         config = self.config
         assert config is not None, "routing requires a configuration"
         if answer.code is Code.NOT_READY:
-            number, source = answer.facts
+            number, source = answer.details
             action = self._redirects.on_not_ready(
                 config, pending.shard, gid, number, GroupId(source)
             )
         else:
-            action = self._redirects.on_wrong_group(config, pending.shard, gid, answer.facts)
+            action = self._redirects.on_wrong_group(config, pending.shard, gid, answer.details)
         if not self._cluster_view.members(self._redirects.target_group(config, pending.shard)):
             # The named group was abandoned, and the group that named it is lagging. A request to it
             # would never be answered, now or after a backoff.

@@ -42,7 +42,7 @@ class StepPending(Pending):
         return self.target
 
     def parse_result(self, answer: Answer) -> tuple[StepResult, bool]:
-        return decode_step(answer.facts), is_deferred_step(answer.facts)
+        return decode_step(answer.details), is_deferred_step(answer.details)
 
     def to_wire(self) -> bytes:
         session = self.session

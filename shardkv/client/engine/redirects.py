@@ -90,14 +90,14 @@ class Redirects:
         return self._redirect_to(shard, source)
 
     def on_wrong_group(
-        self, config: ShardConfig, shard: ShardId, gid: GroupId, facts: Sequence[int]
+        self, config: ShardConfig, shard: ShardId, gid: GroupId, details: Sequence[int]
     ) -> RetryAction:
         """Handle WRONG_GROUP from group `gid`.
 
-        That group has applied configuration `facts[0]`, in which group `facts[1]` last had the
+        That group has applied configuration `details[0]`, in which group `details[1]` last had the
         shard.
         """
-        number, holder = facts[0], GroupId(facts[1]) if len(facts) > 1 else NO_GROUP
+        number, holder = details[0], GroupId(details[1]) if len(details) > 1 else NO_GROUP
         if number > config.number:
             return RetryAction.REFRESH
         queried = self.target_group(config, shard)

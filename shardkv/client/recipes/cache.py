@@ -29,7 +29,7 @@ from shardkv.client.watches import CHANGES_PER_FETCH, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.protocol.internal_keys import form_of
-from shardkv.types import Keep, Row, Version
+from shardkv.types import Keep, KeyVersion, Row
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class Cache:
         *,
         ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
-    ) -> Version:
+    ) -> KeyVersion:
         """Write a key as `Store.put` does. The next `get` on this cache reflects the write."""
         name = self.name_of(key)
         try:

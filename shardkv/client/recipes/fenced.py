@@ -14,8 +14,7 @@ from shardkv.client.txn.optimistic import Transaction, transact
 from shardkv.client.txn.transaction import to_operations
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
 from shardkv.transactions import Add, TxnCheck, TxnResult, TxnWrite, Version
-from shardkv.types import Append, BatchOperation, Delete, Keep, Put
-from shardkv.types import Version as Token
+from shardkv.types import Append, BatchOperation, Delete, Keep, KeyVersion, Put
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -95,7 +94,7 @@ class Fenced:
         if_version: int | None = None,
         ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
-    ) -> Token:
+    ) -> KeyVersion:
         """Write a key as `Store.put` does, or raise `LockLost` if the lock is no longer held."""
         return await self._write_version(Put(key, value, if_version, ttl), timeout)
 
@@ -106,7 +105,7 @@ class Fenced:
         *,
         ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
-    ) -> Token:
+    ) -> KeyVersion:
         """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
         return await self._write_version(Append(key, value, None, ttl), timeout)
 
@@ -131,14 +130,14 @@ class Fenced:
 
     async def batch(
         self, operations: Iterable[BatchOperation], *, timeout: float | None = None
-    ) -> Sequence[Token]:
+    ) -> Sequence[KeyVersion]:
         """Apply several writes atomically, or raise `LockLost` if the lock is no longer held.
 
         Unlike `Store.batch`, this has the limits and errors of `txn`, in which the lock counts as
         one check. It accepts more than 128 operations, `Add`, and an empty list.
         """
         done = await self.txn((), operations, timeout=timeout)
-        return [Token(version) for version in done.versions]
+        return [KeyVersion(version) for version in done.versions]
 
     async def transact(
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
@@ -166,9 +165,9 @@ class Fenced:
         """A view of the client whose transaction and file writes are fenced by this lock."""
         return cast("RecipeStore", _FencedClerk(self._clerk, self))
 
-    async def _write_version(self, write: TxnWrite, timeout: float | None) -> Token:
+    async def _write_version(self, write: TxnWrite, timeout: float | None) -> KeyVersion:
         (version,) = (await self._write_one(write, timeout)).versions
-        return Token(version)
+        return KeyVersion(version)
 
     async def _write_one(self, write: TxnWrite, timeout: float | None) -> TxnResult:
         try:
@@ -202,7 +201,7 @@ class _FencedClerk:
         return forward_read(self._clerk, name)
 
     async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: Token | None, timeout: float | None
-    ) -> Token:
+        self, key: bytes, value: bytes, if_version: KeyVersion | None, timeout: float | None
+    ) -> KeyVersion:
         done = await self.txn((), (PutHead(key, value, if_version),), timeout=timeout)
-        return Token(done.versions[0])
+        return KeyVersion(done.versions[0])

@@ -95,8 +95,7 @@ from shardkv.protocol.files import (
     record_key,
 )
 from shardkv.transactions import Version
-from shardkv.types import Put, Row
-from shardkv.types import Version as RowVersion
+from shardkv.types import KeyVersion, Put, Row
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -219,7 +218,7 @@ class Files:
             case "r" if if_version is None:
                 return FileOpening(lambda: self._open_reader(name, seconds))
             case "w" | "x" as how:
-                expected = RowVersion(0) if how == "x" else check_version(if_version)
+                expected = KeyVersion(0) if how == "x" else check_version(if_version)
                 return FileOpening(lambda: self._open_writer(name, expected, seconds))
         raise InvalidArgument(
             f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}; files are binary and are "
@@ -231,7 +230,7 @@ class Files:
         return FileReader(self, info, head, seconds)
 
     async def _open_writer(
-        self, key: bytes, expected: RowVersion | None, seconds: float
+        self, key: bytes, expected: KeyVersion | None, seconds: float
     ) -> "FileWriter":
         if expected == 0 and (await self._store._internals.read_row(key, seconds)).version:
             raise FileExists(key)  # Fail now rather than after the whole upload.
@@ -279,13 +278,13 @@ class Files:
         for _ in self._store._internals.retry_policy(timeout).attempts():
             info, _ = await self._read_head(name, timeout)
             try:
-                await self._store.delete(name, if_version=RowVersion(info.version), timeout=timeout)
+                await self._store.delete(name, if_version=KeyVersion(info.version), timeout=timeout)
             except VersionMismatch:
                 continue  # The key was rewritten meanwhile, so check that it is still a file.
             return
         raise Unavailable("timed out deleting a file that kept being replaced: nothing was done")
 
-    async def noted(
+    async def recorded_upload(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
         """Return what the request with this idempotency key wrote to `key`.
@@ -408,12 +407,12 @@ class FileWriter:
         key: The key of the file.
     """
 
-    def __init__(self, files: Files, key: bytes, wanted: RowVersion | None, seconds: float) -> None:
+    def __init__(self, files: Files, key: bytes, wanted: KeyVersion | None, seconds: float) -> None:
         self.key = key
         self.size = 0
         """The number of bytes written so far."""
         self.pace = UploadWindow(IN_FLIGHT_MAX)
-        self.otherwise: Callable[[], Awaitable[RowVersion]] | None = None
+        self.otherwise: Callable[[], Awaitable[KeyVersion]] | None = None
         """Called if the key does not have the expected version when the file is closed.
 
         It returns the version to expect instead, or raises. If None, the file is not written.
@@ -594,7 +593,7 @@ class FileWriter:
     async def _put_if_absent(self, key: bytes, value: bytes) -> int:
         """Create a chunk only if it is absent, so that a restricted user cannot overwrite one."""
         return await self._store.put(
-            key, value, if_version=RowVersion(0), ttl=self._ttl, timeout=self._seconds
+            key, value, if_version=KeyVersion(0), ttl=self._ttl, timeout=self._seconds
         )
 
     async def _renew(self) -> None:
@@ -623,7 +622,7 @@ class FileWriter:
         for begin in range(0, len(self._versions), TTL_BATCH_KEYS):
             some = self._versions[begin : begin + TTL_BATCH_KEYS]
             keys = {
-                chunk_key(self._id, begin + at): RowVersion(version)
+                chunk_key(self._id, begin + at): KeyVersion(version)
                 for at, version in enumerate(some)
                 if version
             }
@@ -636,7 +635,7 @@ class FileWriter:
     # Steps w2 to w4
 
     # The record's version, and when it was last touched.
-    _record: "tuple[RowVersion, float] | None" = None
+    _record: "tuple[KeyVersion, float] | None" = None
 
     async def _touch_record(self, now: bool = False) -> None:
         """Rewrite the record to show the garbage collector that this writer is alive."""
@@ -644,7 +643,7 @@ class FileWriter:
         if before is not None and not now and loop.time() - before[1] < TOUCH_SECONDS:
             return
         value = Record(self.key, len(self._versions)).encode()
-        expected = RowVersion(0) if before is None else before[0]
+        expected = KeyVersion(0) if before is None else before[0]
         started = loop.time()
         try:
             version = await self._store.put(
@@ -711,7 +710,7 @@ class FileWriter:
             if failed == self._idempotency_key:
                 raise IdempotencyKeyReused from None
             if failed == self.key:
-                raise VersionMismatch(RowVersion(error.version or 0)) from None
+                raise VersionMismatch(KeyVersion(error.version or 0)) from None
             raise
         return done.versions[0]
 
@@ -741,7 +740,7 @@ class FileWriter:
             return row.version
         raise OutcomeUnknown("the file was either not written, or written and immediately replaced")
 
-    async def _on_version_conflict(self, version: RowVersion) -> RowVersion:
+    async def _on_version_conflict(self, version: KeyVersion) -> KeyVersion:
         """Handle a version conflict: return the version to expect instead, or raise."""
         if self.otherwise is not None:
             return await self.otherwise()
@@ -935,7 +934,7 @@ class FileReader:
                 return
             for begin in range(0, self._head.chunks, TTL_BATCH_KEYS):
                 numbers = range(begin, min(begin + TTL_BATCH_KEYS, self._head.chunks))
-                keys = {chunk_key(self._head.id, number): RowVersion(0) for number in numbers}
+                keys = {chunk_key(self._head.id, number): KeyVersion(0) for number in numbers}
                 await store._internals.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)

@@ -26,7 +26,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.limits import RENEW_KEYS_MAX
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -58,7 +58,7 @@ class HeldKeys:
     """The keys of a lease and their versions. This class performs no I/O."""
 
     def __init__(self) -> None:
-        self.versions: dict[bytes, Version] = {}
+        self.versions: dict[bytes, KeyVersion] = {}
         self._writing: dict[bytes, int] = {}  # Number of writes in flight for each key.
 
     def begin_write(self, key: bytes) -> None:
@@ -70,11 +70,13 @@ class HeldKeys:
         if not self._writing[key]:
             del self._writing[key]
 
-    def record_write(self, key: bytes, version: Version) -> None:
+    def record_write(self, key: bytes, version: KeyVersion) -> None:
         """Record a write, keeping the higher version if two writes ran concurrently."""
         self.versions[key] = max(version, self.versions.get(key, version))
 
-    def remove_lost(self, renewed: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
+    def remove_lost(
+        self, renewed: Mapping[bytes, KeyVersion], gone: Iterable[bytes]
+    ) -> list[bytes]:
         """Remove and return the lost keys among those that a renewal reported as `gone`.
 
         A key is not lost if the lease itself is writing it, or has written it since the renewal was
@@ -91,9 +93,9 @@ class HeldKeys:
 
     def renewals(
         self, shard_of: Callable[[bytes], ShardId]
-    ) -> dict[tuple[ShardId, int], dict[bytes, Version]]:
+    ) -> dict[tuple[ShardId, int], dict[bytes, KeyVersion]]:
         """Group the keys by shard into renewal commands of at most `RENEW_KEYS_MAX` keys."""
-        found: dict[tuple[ShardId, int], dict[bytes, Version]] = {}
+        found: dict[tuple[ShardId, int], dict[bytes, KeyVersion]] = {}
         counts: dict[ShardId, int] = {}
         for key, version in self.versions.items():
             shard = shard_of(key)
@@ -141,7 +143,7 @@ class Lease:
 
     async def put(
         self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
-    ) -> Version:
+    ) -> KeyVersion:
         """Write a key that is bound to this lease, and return its new version.
 
         The errors are the same as for `Store.put`.
@@ -189,7 +191,7 @@ class Lease:
         workers = min(CONCURRENT_DELETES_MAX, len(self._held.versions))
         await asyncio.gather(*[delete_keys() for _ in range(workers)])
 
-    async def _delete_key(self, key: bytes, version: Version) -> bool:
+    async def _delete_key(self, key: bytes, version: KeyVersion) -> bool:
         """Delete a key, and return whether the cluster responded."""
         try:
             seconds = min(self._ttl, RELEASE_SECONDS)
@@ -213,7 +215,7 @@ class Lease:
                     )
                     self._renewals[place] = work
 
-    async def _renew_ttls(self, keys: dict[bytes, Version]) -> None:
+    async def _renew_ttls(self, keys: dict[bytes, KeyVersion]) -> None:
         try:
             gone = await self._clerk._internals.renew_ttls(keys, self._ttl)
         except (PermissionDenied, IncompatibleCluster) as error:

@@ -51,7 +51,7 @@ from shardkv.errors import (
 )
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.locks import QueueStatus
-from shardkv.types import Version as Token
+from shardkv.types import KeyVersion
 from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -284,7 +284,7 @@ class Lock:
             self._clerk._internals.queue_status(self._prefix, key, 0.0)
         )
         failure: ShardKVError | asyncio.CancelledError
-        token: Token | None = None
+        token: KeyVersion | None = None
         try:
             token = await asyncio.shield(putting)
         except (*_UNKNOWN, asyncio.CancelledError) as error:
@@ -297,7 +297,7 @@ class Lock:
         await _start_cleanup(self._withdraw(putting, key))
         raise failure
 
-    async def _withdraw(self, putting: "asyncio.Future[Token]", key: bytes) -> None:
+    async def _withdraw(self, putting: "asyncio.Future[KeyVersion]", key: bytes) -> None:
         """Delete an abandoned claim, but only after its put has finished."""
         (found,) = await asyncio.gather(putting, return_exceptions=True)
         if isinstance(found, Unavailable):
@@ -367,7 +367,7 @@ class Claim:
     """
 
     def __init__(
-        self, clerk: "RecipeStore", key: bytes, token: Token, ttl: float, sent: float
+        self, clerk: "RecipeStore", key: bytes, token: KeyVersion, ttl: float, sent: float
     ) -> None:
         self.key = key
         self.token = token
@@ -494,13 +494,13 @@ async def _start_cleanup(work: Work) -> None:
 
 
 async def _discard_claim(
-    clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float
+    clerk: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
 ) -> None:
     await _delete_claim(clerk, key, token, seconds)
 
 
 async def _delete_claim(
-    clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float
+    clerk: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
 ) -> bool:
     """Delete a claim. Return False only if it is known to have been gone already."""
     try:

@@ -403,7 +403,7 @@ class Coordinator:
         is_ready, error = True, None
         for share, reply in zip(remote, replies, strict=True):
             if isinstance(reply, Answer) and reply.code is Code.OK:
-                tally.record((share,), reply.facts)
+                tally.record((share,), reply.details)
                 continue
             is_ready = False
             error = error or self._abort_error((share,), reply)
@@ -460,7 +460,7 @@ class Coordinator:
                 return OutcomeUnknown(
                     "the home shard no longer knows whether the transaction committed"
                 )
-            committed = settled.facts == (1,)
+            committed = settled.details == (1,)
         yield RunInBackground(self._send_outcome(allocated.id, remote, committed=committed))
         if committed and (not isinstance(reply, Answer) or reply.code is not Code.OK):
             # Resend it to get the recorded result.
@@ -472,7 +472,7 @@ class Coordinator:
             return OutcomeUnknown(
                 "the transaction committed, but its home shard did not return the new versions"
             )
-        tally.record(local, reply.facts)
+        tally.record(local, reply.details)
         return tally.result
 
     def _await_home(self, step: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":

@@ -25,8 +25,7 @@ from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
-from shardkv.types import KEEP, Delete, Keep, Put, Row
-from shardkv.types import Version as RowVersion
+from shardkv.types import KEEP, Delete, Keep, KeyVersion, Put, Row
 from shardkv.util.backoff import exponential_delay
 
 T = TypeVar("T")
@@ -70,7 +69,7 @@ class ReadWriteSet:
         if write is None:
             return self.rows.get(key)
         value = to_bytes(write.value, "value") if isinstance(write, Put) else None
-        return Row(value, RowVersion(0))
+        return Row(value, KeyVersion(0))
 
     def put(self, key: object, value: object, ttl: float | timedelta | Keep | None = None) -> None:
         name, data = encode_key(key), to_bytes(value, "value")

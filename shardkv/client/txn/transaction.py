@@ -58,7 +58,7 @@ T = TypeVar("T")
 Write: TypeAlias = BatchWrite | Addition
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 _FACTS: Final = 3
-"""Number of facts per `Addition` in a response. Any other write has one."""
+"""Number of details per `Addition` in a response. Any other write has one."""
 
 
 class ShardPart(NamedTuple):
@@ -104,14 +104,14 @@ class WriteResults:
         self._versions = [0] * len(writes)
         self._numbers: list[int | None] = [None] * len(writes)
 
-    def record(self, shares: Iterable[ShardPart], facts: Sequence[int]) -> None:
-        """Record the facts of an OK response that covers these parts, in this order."""
+    def record(self, shares: Iterable[ShardPart], details: Sequence[int]) -> None:
+        """Record the details of an OK response that covers these parts, in this order."""
         at = 0
         for share in shares:
             for index in share.writes:
-                self._versions[index] = facts[at]
+                self._versions[index] = details[at]
                 if isinstance(self._writes[index], Addition):
-                    size, is_negative = facts[at + 1], facts[at + 2]
+                    size, is_negative = details[at + 1], details[at + 2]
                     self._numbers[index] = -size if is_negative else size
                     at += _FACTS
                 else:
@@ -125,13 +125,13 @@ class WriteResults:
 
 def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     """Translate the check or write index in a rejection to its index in the caller's list."""
-    code, facts = answer
+    code, details = answer
     if code is Code.CHECK_FAILED:
         indexes = [index for share in shares for index in share.checks]
-        return Answer(code, (indexes[facts[0]], *facts[1:]))
+        return Answer(code, (indexes[details[0]], *details[1:]))
     if code in (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER):
         indexes = [index for share in shares for index in share.writes]
-        return Answer(code, (*facts[:-1], indexes[facts[-1]]))
+        return Answer(code, (*details[:-1], indexes[details[-1]]))
     return answer
 
 
@@ -193,7 +193,7 @@ class TransactionPending(Pending):
 
     def parse_result(self, answer: Answer) -> TxnResult:
         tally = WriteResults(self.writes)
-        tally.record(self.parts, answer.facts)
+        tally.record(self.parts, answer.details)
         return tally.result
 
     def to_wire(self) -> bytes:
@@ -225,7 +225,7 @@ class ChunkPending(TransactionPending):
         return self.parts[0].part.shard
 
     def parse_result(self, answer: Answer) -> TxnResult:
-        return TxnResult(answer.facts, ())
+        return TxnResult(answer.details, ())
 
     def is_split_by(self, answer: Answer) -> bool:
         """Return whether a rejection would delay puts that could succeed on their own."""

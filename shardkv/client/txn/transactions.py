@@ -256,7 +256,7 @@ class Transactions(Operations):
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
             text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
-        elif answer.facts == (0,):
+        elif answer.details == (0,):
             self._fail(pending, _Replan())
         elif not pending.future.done():
             pending.is_committed = True

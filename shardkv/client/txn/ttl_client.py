@@ -43,7 +43,7 @@ from shardkv.protocol.locks import (
 )
 from shardkv.routing import Routing
 from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code, Version
+from shardkv.types import Answer, Code, KeyVersion
 
 QUEUE_SECONDS: Final = 5.0
 """How long a leader holds a long poll for a position in a lock queue."""
@@ -57,7 +57,7 @@ LOCK_POLLS_MAX: Final = 256
 They share a connection with all other requests, and it allows only a limited number of concurrent
 calls.
 """
-NO_TTL: Final = TtlResult(Version(0), None, shard_has_ttls=False)
+NO_TTL: Final = TtlResult(KeyVersion(0), None, shard_has_ttls=False)
 """The result for a key whose group does not support TTLs. Its existence is not checked."""
 
 
@@ -111,7 +111,7 @@ class RenewalPending(Pending):
 
     __slots__ = ("keys",)
 
-    def __init__(self, future: "asyncio.Future[Any]", keys: Mapping[bytes, Version]) -> None:
+    def __init__(self, future: "asyncio.Future[Any]", keys: Mapping[bytes, KeyVersion]) -> None:
         super().__init__(future, next(iter(keys)))
         self.keys = tuple(keys.items())
         self.size += sum([len(key) + 16 for key in keys])
@@ -120,7 +120,7 @@ class RenewalPending(Pending):
         return encode(RenewTtls(self.shard, self.keys))
 
     def parse_result(self, answer: Answer) -> Sequence[bytes]:
-        return [self.keys[at][0] for at in answer.facts]
+        return [self.keys[at][0] for at in answer.details]
 
 
 class SetTtlPending(RenewalPending):
@@ -132,7 +132,7 @@ class SetTtlPending(RenewalPending):
     __slots__ = ("ttl_ms",)
 
     def __init__(
-        self, future: "asyncio.Future[Any]", keys: Mapping[bytes, Version], ttl_ms: int | None
+        self, future: "asyncio.Future[Any]", keys: Mapping[bytes, KeyVersion], ttl_ms: int | None
     ) -> None:
         super().__init__(future, keys)
         self.op = Op.PUT
@@ -293,14 +293,16 @@ class TtlClient:
         pending.expects_more = True
         return self.engine.submit(pending, None)
 
-    async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
+    async def renew_ttls(
+        self, keys: Mapping[bytes, KeyVersion], timeout: object
+    ) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, and return those whose version did not match."""
         pending = RenewalPending(self._loop.create_future(), keys)
         gone: Sequence[bytes] = await self.engine.run(pending, timeout)
         return gone
 
     async def set_ttl(
-        self, keys: Mapping[bytes, Version], ms: int | None, timeout: object
+        self, keys: Mapping[bytes, KeyVersion], ms: int | None, timeout: object
     ) -> Sequence[bytes]:
         """Set the TTLs of keys in one shard, and return those whose version did not match.
 

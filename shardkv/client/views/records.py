@@ -2,7 +2,7 @@
 
 from typing import Generic, NamedTuple, TypeVar
 
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 V = TypeVar("V")
 
@@ -30,7 +30,7 @@ class ViewChange(NamedTuple, Generic[V]):
 
     key: str
     value: V | None
-    version: Version
+    version: KeyVersion
 
     @property
     def deleted(self) -> bool:

@@ -28,7 +28,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.backup.cluster import ClusterAccess, SnapshotSource, Survey, TryAgain
 from shardkv.cluster.backup.points import LastEntries, NodeTooOld, PointMaker, WritesContinued
-from shardkv.cluster.backup.rows import BackupDamaged, Contents, RowReader
+from shardkv.cluster.backup.rows import BackupDamaged, GroupSummary, RowReader
 from shardkv.cluster.backup.settling import ALL_ROWS, settle
 from shardkv.cluster.backup.staggered import pin_staggered
 from shardkv.errors import ShardKVError
@@ -68,7 +68,7 @@ class GroupCut(NamedTuple):
     last: EntryId
     newest_term: int  # the highest term that its replica had seen
     nodes: tuple[str, ...]  # the nodes of the group's voters
-    contents: Contents
+    contents: GroupSummary
 
 
 class ConsistentCut(NamedTuple):
@@ -81,7 +81,7 @@ class ConsistentCut(NamedTuple):
     exact: bool  # whether the snapshots are from one instant
 
     @property
-    def contents(self) -> dict[GroupId, Contents]:
+    def contents(self) -> dict[GroupId, GroupSummary]:
         return {gid: group.contents for gid, group in self.groups.items()}
 
     @property
@@ -124,7 +124,7 @@ def settle_cut(
 
 def write_group(
     sink: ChunkSink, gid: GroupId, last: EntryId, rows: Iterable[tuple[bytes, bytes]]
-) -> Contents:
+) -> GroupSummary:
     """Write sorted rows as the snapshot of a group that ends at entry `last`."""
     reader = RowReader(gid, last)
     sink.begin(gid)

@@ -31,7 +31,7 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardkv.cluster.backup import manifest as manifests
 from shardkv.cluster.backup.create import BackupFailed, ConsistentCut, GroupCut
 from shardkv.cluster.backup.manifest import GroupFile, Manifest, file_name
-from shardkv.cluster.backup.rows import BackupDamaged, Contents, RowReader, check_cut
+from shardkv.cluster.backup.rows import BackupDamaged, GroupSummary, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.backup_settings import BackupSettings
 from shardkv.settings.table import ConfigError
@@ -297,7 +297,7 @@ def read_manifest(directory: Path) -> Manifest:
 
 def verify(
     directory: Path, progress: Callable[[str], None] = lambda line: None
-) -> tuple[Manifest, Mapping[GroupId, Contents]]:
+) -> tuple[Manifest, Mapping[GroupId, GroupSummary]]:
     """Read a whole backup and verify its hashes, checksums, row order, row counts and cut.
 
     Raises:

@@ -57,7 +57,7 @@ class BackupDamaged(ShardKVError):
     """A backup, or a chunk that was read for one, is damaged."""
 
 
-class Contents(NamedTuple):
+class GroupSummary(NamedTuple):
     """A summary of one group's rows."""
 
     rows: int  # the number of rows
@@ -97,11 +97,11 @@ class RowReader:
         return self._staging.complete
 
     @property
-    def contents(self) -> Contents:
+    def contents(self) -> GroupSummary:
         assert self.complete, "the snapshot must be complete"
         phases = tuple(self._phases)
         directory = Directory(0, self._groups, self._nodes)
-        return Contents(
+        return GroupSummary(
             self._rows,
             self._config,
             phases,
@@ -161,7 +161,7 @@ class RowReader:
             self._prepared += kind == PARTS
 
 
-def check_cut(contents: dict[GroupId, Contents]) -> None:
+def check_cut(contents: dict[GroupId, GroupSummary]) -> None:
     """Check that the snapshots form a consistent cut, in which exactly one group serves each shard.
 
     This holds if all groups are at the same configuration and no shard is migrating. Each group

@@ -80,8 +80,8 @@ class DecisionEvents:
     def _emit(self, step: HealingStep, outcome: str, rest: str) -> None:
         kind = "repair" if is_repair(step) else "rebalancing"
         self._count += 1
-        facts = {"is": outcome, "gids": list(gids_of(step))}
-        self._record(unique_event(f"step/{self._author}/{self._count}", kind, kind + rest, facts))
+        details = {"is": outcome, "gids": list(gids_of(step))}
+        self._record(unique_event(f"step/{self._author}/{self._count}", kind, kind + rest, details))
 
 
 def _description(step: HealingStep) -> str:

@@ -29,7 +29,7 @@ from shardkv.protocol.verify import (
     WAITING,
     AppendMarker,
     BeginDigest,
-    DigestStarted,
+    BeginDigestReply,
     DiscardReplica,
     MarkerPosition,
     ProgressQuery,
@@ -210,7 +210,7 @@ class Verifier:
     async def _begin(self, node: str, begin: BeginDigest) -> int | str:
         """Start a comparison on a node and return its ticket, or the reason for the failure."""
         try:
-            return (await self._call(node, BEGIN, begin, DigestStarted)).ticket
+            return (await self._call(node, BEGIN, begin, BeginDigestReply)).ticket
         except Refused as error:
             return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
         except (RpcError, BadAdmin):

@@ -49,7 +49,7 @@ from shardkv.protocol.verify import (
     WAITING,
     AppendMarker,
     BeginDigest,
-    DigestStarted,
+    BeginDigestReply,
     DiscardReplica,
     MarkerPosition,
     ProgressQuery,
@@ -158,7 +158,7 @@ class VerifyService:
             dropping.cancel()
         await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
 
-    async def begin(self, request: BeginDigest) -> DigestStarted:
+    async def begin(self, request: BeginDigest) -> BeginDigestReply:
         """Start a job that waits for the group's next marker."""
         replica = self._replica(request.gid, request.uuid)
         if len(self._jobs) >= JOBS_MAX:
@@ -169,7 +169,7 @@ class VerifyService:
         ticket = self._rng.getrandbits(62)
         self._jobs[ticket] = _DigestJob(replica, request)
         self._reset_idle_timer(ticket)
-        return DigestStarted(ticket, replica.id)
+        return BeginDigestReply(ticket, replica.id)
 
     async def mark(self, request: AppendMarker) -> MarkerPosition:
         """Append a marker to the log of a group that this node leads."""

@@ -73,7 +73,7 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.types import NO_COPY, Answer, Code, CopyId
+from shardkv.types import NO_TRANSFER, Answer, Code, TransferId
 from shardkv.util.backoff import Backoff
 from shardkv.util.singleflight import SingleFlight
 
@@ -107,7 +107,7 @@ def _pulls_data_rows(step: MigrationStep) -> bool:
 
 def _starts_transfer(step: MigrationStep) -> bool:
     """Return whether the step pulls the first chunk of a shard."""
-    return isinstance(step, Pull) and step.copy_id == NO_COPY
+    return isinstance(step, Pull) and step.transfer_id == NO_TRANSFER
 
 
 def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
@@ -128,7 +128,7 @@ def _is_unserved(reply: migration.PullReply) -> bool:
 
 def _next_pull(pull: Pull, chunk: Chunk) -> Pull:
     """Return the pull for the chunk that follows `chunk`."""
-    return pull._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
+    return pull._replace(transfer_id=chunk.transfer_id, cursor=chunk.next_cursor)
 
 
 def _retrieve_exception(task: "asyncio.Task[_Batch]") -> None:
@@ -505,7 +505,7 @@ class MigrationDriver:
             pull.source,
             pull.shard,
             pull.number,
-            pull.copy_id,
+            pull.transfer_id,
             pull.cursor,
             bytes_max,
             freeze=is_catching_up and is_wanted,
@@ -567,7 +567,9 @@ class MigrationDriver:
             if reply.chunk is not None:
                 commands.append(reply.data)
                 decoded.append(reply.chunk)
-                self._meter(pull.shard, reply.chunk.copy_id).record_chunk(len(reply.data), reply)
+                self._meter(pull.shard, reply.chunk.transfer_id).record_chunk(
+                    len(reply.data), reply
+                )
                 if _pulls_data_rows(pull):
                     self._inflow.record_rows(len(reply.data), self._loop.time())
         install = due_install(pull, batch[-1].chunk, batch[-1].end)
@@ -619,11 +621,11 @@ class MigrationDriver:
             reply = await self._peers.query_takeover(destination, freeze.shard, freeze.number)
             if (
                 reply is not None
-                and reply.copy_id == freeze.copy_id
+                and reply.transfer_id == freeze.transfer_id
                 and self._peers.has_leader(destination)
             ):
                 return freeze
-        return RestartTransfer(freeze.shard, freeze.number, freeze.copy_id)
+        return RestartTransfer(freeze.shard, freeze.number, freeze.transfer_id)
 
     async def _confirm_takeover(self, step: ConfirmTakeover) -> bool:
         """Query the shard's later owners, and propose `Drop` once one confirms the takeover.
@@ -696,8 +698,8 @@ class MigrationDriver:
     def progress(self, shard: ShardId, record: ShardRecord) -> Progress:
         """Return an incoming transfer's progress. Only the pulling replica knows the rate."""
         meter = self._meters.get(shard)
-        if meter is None or meter.copy_id != record.copy_id:
-            meter = ProgressMeter(record.copy_id, self._loop.time())
+        if meter is None or meter.transfer_id != record.transfer_id:
+            meter = ProgressMeter(record.transfer_id, self._loop.time())
         return meter.progress(record.cursor, self._loop.time())
 
     def inflow(self) -> tuple[int, int]:
@@ -707,8 +709,8 @@ class MigrationDriver:
         arrived = [meter for shard, meter in self._meters.items() if serves(shard)]
         return self._inflow.measure(arriving, arrived, self._loop.time())
 
-    def _meter(self, shard: ShardId, copy_id: CopyId) -> ProgressMeter:
+    def _meter(self, shard: ShardId, transfer_id: TransferId) -> ProgressMeter:
         meter = self._meters.get(shard)
-        if meter is None or meter.copy_id != copy_id:
-            meter = self._meters[shard] = ProgressMeter(copy_id, self._loop.time())
+        if meter is None or meter.transfer_id != transfer_id:
+            meter = self._meters[shard] = ProgressMeter(transfer_id, self._loop.time())
         return meter

@@ -62,7 +62,7 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import NO_COPY, CopyId
+from shardkv.types import NO_TRANSFER, TransferId
 
 
 class Pull(NamedTuple):
@@ -71,7 +71,7 @@ class Pull(NamedTuple):
     shard: ShardId
     number: ConfigNumber
     source: GroupId
-    copy_id: CopyId  # NO_COPY before the first chunk, which matches any transfer
+    transfer_id: TransferId  # NO_TRANSFER before the first chunk, which matches any transfer
     cursor: bytes
 
 
@@ -148,19 +148,19 @@ def _due_step(
     if (
         recovered is not None
         and record.phase is not Phase.ARRIVING
-        and not is_renewed(record.copy_id)
+        and not is_renewed(record.transfer_id)
     ):
         return RecoverMigration(shard, record.number, recovered, arriving=False)
     match record.phase:
         case Phase.ARRIVING:
-            return Pull(shard, record.number, record.peer, record.copy_id, record.cursor)
+            return Pull(shard, record.number, record.peer, record.transfer_id, record.cursor)
         case Phase.LEAVING:
             return ConfirmTakeover(shard, record.number, record.peer)
         case Phase.MOVING:
             if change_count(shard) <= changes_max:
                 return None
             step = RestartTransfer if record.restarts < RESTARTS_MAX else Freeze
-            return step(shard, record.number, record.copy_id)
+            return step(shard, record.number, record.transfer_id)
     raise AssertionError((shard, record))
 
 
@@ -172,9 +172,9 @@ def matches_pull(pull: Pull, chunk: Chunk) -> bool:
     """
     if (chunk.shard, chunk.number) != (pull.shard, pull.number):
         return False
-    if pull.copy_id in (NO_COPY, chunk.copy_id):
+    if pull.transfer_id in (NO_TRANSFER, chunk.transfer_id):
         return chunk.cursor == pull.cursor
-    return chunk.copy_id > pull.copy_id and not chunk.cursor
+    return chunk.transfer_id > pull.transfer_id and not chunk.cursor
 
 
 def due_install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | None:
@@ -185,11 +185,11 @@ def due_install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | N
         end: The final number of change rows, as reported by the source. None if the shard is not
             frozen.
     """
-    staged = (pull.copy_id, pull.cursor)
-    copy_id, cursor = staged if chunk is None else (chunk.copy_id, chunk.next_cursor)
+    staged = (pull.transfer_id, pull.cursor)
+    transfer_id, cursor = staged if chunk is None else (chunk.transfer_id, chunk.next_cursor)
     if end is None or cursor != changes_cursor(end):
         return None
-    return Install(pull.shard, pull.number, copy_id, end)
+    return Install(pull.shard, pull.number, transfer_id, end)
 
 
 def owners_since(

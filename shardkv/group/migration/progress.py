@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from shardkv.limits import CHUNK_BYTES_MAX
 from shardkv.protocol.commands import cursor_counter
 from shardkv.protocol.migration import PullReply
-from shardkv.types import NO_COPY, CopyId
+from shardkv.types import NO_TRANSFER, TransferId
 
 RATE_SECONDS: Final = 10.0
 """The period over which a group's rate is averaged."""
@@ -25,8 +25,8 @@ class Progress(NamedTuple):
 class ProgressMeter:
     """Counters for the data that one leader has staged for one transfer."""
 
-    def __init__(self, copy_id: CopyId, now: float) -> None:
-        self.copy_id = copy_id
+    def __init__(self, transfer_id: TransferId, now: float) -> None:
+        self.transfer_id = transfer_id
         self._started_at = now
         self._bytes = 0
         self.rows_bytes = 0
@@ -53,7 +53,7 @@ class ProgressMeter:
 
         The rate is the average since the transfer started, so it falls while the transfer stalls.
         """
-        if self.copy_id == NO_COPY:
+        if self.transfer_id == NO_TRANSFER:
             return Progress("waiting")
         seconds = now - self._started_at
         rate = int(self._bytes / seconds) if seconds > 0 else 0

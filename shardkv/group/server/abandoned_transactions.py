@@ -173,7 +173,7 @@ class TransactionResolver:
             self.unresponsive[shard, id_] = str(answer)
             return
         if answer.code is Code.OK:
-            committed = answer.facts == (1,)
+            committed = answer.details == (1,)
         elif answer.code is Code.TRANSACTION_NOT_FOUND:
             committed = False  # a commit record would exist as long as a part is prepared
         else:

@@ -71,7 +71,7 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Answer, Version
+from shardkv.types import Answer, KeyVersion
 from shardkv.util.singleflight import SingleFlight
 
 KEYS_BYTES_MAX: Final = 2 * MIB
@@ -429,7 +429,7 @@ class ChangeFeed:
             row_key = self.server.machine.row_range(shard)[0] + DATA + key
             data = reader.get(row_key)
             if data is None:
-                yield ListEntry(key, Version(0))
+                yield ListEntry(key, KeyVersion(0))
                 continue
             value, version = decode_row(row_key, data)
             assert value is not None, "a stored row always has a value"

@@ -79,7 +79,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.ttl_codec import keys_keeping_ttl, oldest_format
 from shardkv.routing import Routing
-from shardkv.types import LOCKED, NO_COPY, Answer, Code
+from shardkv.types import LOCKED, NO_TRANSFER, Answer, Code
 
 _BAD_COMMAND = Answer(Code.BAD_COMMAND)
 # Every frame needs these. A lookup in an enum class costs as much as a function call.
@@ -582,7 +582,7 @@ class GroupServer:
         shard = request.shard
         # Report no transfer while pulls are paused, so that the source does not freeze the shard.
         is_pulling = shard < self.machine.nshards and self.should_pull_shards
-        staged = self.machine.record(shard).copy_id if is_pulling else NO_COPY
+        staged = self.machine.record(shard).transfer_id if is_pulling else NO_TRANSFER
         leader = self.leader() if is_live else None
         address = "" if leader is None else leader.address
         return migration.TakeoverReply(taken_over, self.machine.config_number, staged, address)

@@ -25,7 +25,7 @@ from shardctrler.types import ShardId
 from shardkv.limits import INTEGER_MAX, SESSION_WINDOW
 from shardkv.protocol.commands import Mutation, Op
 from shardkv.protocol.files import HIDDEN
-from shardkv.types import SessionId, Version
+from shardkv.types import KeyVersion, SessionId
 
 SessionPosition: TypeAlias = tuple[int, int]
 """A session ID and the last sequence number that the session used."""
@@ -69,4 +69,4 @@ def _note_command(
     shard: ShardId, note: SessionId, seq: int, floor: int, position: SessionPosition
 ) -> Mutation:
     key = HIDDEN + b"idle/%d/%d" % position
-    return Mutation(Op.DELETE, shard, note, seq, floor, key, if_version=Version(INTEGER_MAX))
+    return Mutation(Op.DELETE, shard, note, seq, floor, key, if_version=KeyVersion(INTEGER_MAX))

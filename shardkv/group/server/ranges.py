@@ -26,7 +26,7 @@ from shardkv.protocol.internal_keys import RowKind, are_ordinary, form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListEntry, ListReply, ShardPage
 from shardkv.protocol.ranges import OTHERS_MAX, Bounds, CountReply, Descending, RangeFrame
-from shardkv.types import LOCKED, Answer, Version
+from shardkv.types import LOCKED, Answer, KeyVersion
 
 COUNT_KEYS_MAX: Final = 4096
 """Maximum number of keys that one request counts."""
@@ -92,7 +92,7 @@ async def serve_count(
         parts[position] = ShardPage(machine.epoch(shard), more)
         if more:
             key, row = rows[-1]
-            cursor = (ListEntry(key, Version(row_version(key, row))),)
+            cursor = (ListEntry(key, KeyVersion(row_version(key, row))),)
         if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
             break
     applied = server.replica.applied
@@ -201,7 +201,7 @@ class EntryMerge:
                     break
                 key = bytes(name)
                 if row is None:
-                    page.append(ListEntry(key, Version(0), self._marked.get(key)))
+                    page.append(ListEntry(key, KeyVersion(0), self._marked.get(key)))
                 else:
                     value, version = decode_row(key, row)
                     page.append(ListEntry(key, version, value if values else None))

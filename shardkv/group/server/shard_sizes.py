@@ -26,7 +26,7 @@ _EVERYTHING: Final = ScanOptions(b"", b"/", depth=0, limit=1)
 
 
 class ShardSize(NamedTuple):
-    """The totals of one shard. The first fields are those of `ShardStep`."""
+    """The totals of one shard. The first fields are those of `ShardScanResult`."""
 
     keys: int = 0
     size: int = 0

@@ -17,7 +17,7 @@ from shardkv.group.statemachine.range_delete import visible_rows
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.files import HEAD, decode_head
-from shardkv.protocol.usage import ScanOptions, ScanReply, ShardStep
+from shardkv.protocol.usage import ScanOptions, ScanReply, ShardScanResult
 from shardkv.types import Answer
 
 STEP_ROWS_MAX: Final = 1000
@@ -36,11 +36,11 @@ def scan_step(
     shards = [ShardId(shard) for shard, _ in cursors]
     spans = server.machine.spans(shards, [after or None for _, after in cursors], options.prefix)
     step = _ScanStep(options)
-    results: list[ShardStep] = []
+    results: list[ShardScanResult] = []
     for shard, span in zip(shards, spans, strict=True):
         if isinstance(span, Answer):
             refusal = server.machine.with_owner_hint(span, shard)
-            results.append(ShardStep(refusal=(refusal.code, *refusal.facts)))
+            results.append(ShardScanResult(refusal=(refusal.code, *refusal.details)))
             continue
         lo, hi = span
         rows = visible_rows(server.replica.store.reader, lo[:DATA_KEY_BYTES], lo, hi)
@@ -63,7 +63,7 @@ class _ScanStep:
         self._options = options
         self._value_bytes = self._key_bytes = 0
 
-    def read(self, rows: Iterator[tuple[bytes, bytes]]) -> ShardStep:
+    def read(self, rows: Iterator[tuple[bytes, bytes]]) -> ShardScanResult:
         """Count the rows of one shard until they end or the budget is spent."""
         keys = total = file_total = 0
         for row_key, row in rows:
@@ -84,8 +84,8 @@ class _ScanStep:
                 or self._value_bytes >= STEP_BYTES_MAX
                 or self._key_bytes >= STEP_KEY_BYTES_MAX
             ):
-                return ShardStep(keys, total, file_total, key)
-        return ShardStep(keys, total, file_total)
+                return ShardScanResult(keys, total, file_total, key)
+        return ShardScanResult(keys, total, file_total)
 
 
 def grouping_prefix(key: bytes, options: ScanOptions) -> bytes:

@@ -39,7 +39,7 @@ from shardkv.limits import (
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import Answer, Code, CopyId
+from shardkv.types import Answer, Code, TransferId
 
 log = logging.getLogger("shardkv.giving")
 
@@ -136,7 +136,7 @@ class TransferSource:
         self._feed = feed
         self._wake_driver = wake_driver
         self._record_time = record_time
-        self._progress: dict[tuple[ShardId, CopyId], TransferProgress] = {}
+        self._progress: dict[tuple[ShardId, TransferId], TransferProgress] = {}
         self._loop = asyncio.get_running_loop()
 
     def is_paced(self, request: PullRequest) -> bool:
@@ -177,13 +177,13 @@ class TransferSource:
 
     async def _maybe_freeze(self, request: PullRequest) -> None:
         """Freeze the shard if the backlog is small or throttling has failed."""
-        machine, shard, copy_id = self.machine, request.shard, request.copy_id
+        machine, shard, transfer_id = self.machine, request.shard, request.transfer_id
         record = machine.record(shard)
         counter = cursor_counter(request.cursor)
-        wanted = (Phase.MOVING, request.number, copy_id)
-        if counter is None or (record.phase, record.number, record.copy_id) != wanted:
+        wanted = (Phase.MOVING, request.number, transfer_id)
+        if counter is None or (record.phase, record.number, record.transfer_id) != wanted:
             return
-        progress = self._progress_of(shard, copy_id)
+        progress = self._progress_of(shard, transfer_id)
         progress.record_round(counter, machine.change_count(shard))
         # Once writers are throttled, accept any backlog that fits in one chunk. The freeze still
         # takes one RPC and one commit, and waiting longer would only slow the writers.
@@ -195,17 +195,17 @@ class TransferSource:
             return
         try:
             await self._record_time(shard)  # The destination continues from the recorded time.
-            await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))
+            await self.rsm.submit(encode(Freeze(shard, request.number, transfer_id)))
         except RaftError as error:  # the destination retries with the current leader
             log.debug("group %d: failed to freeze shard %d: %s", machine.gid, shard, error)
         self._wake_driver()
 
-    def _progress_of(self, shard: ShardId, copy_id: CopyId) -> TransferProgress:
-        progress = self._progress.get((shard, copy_id))
+    def _progress_of(self, shard: ShardId, transfer_id: TransferId) -> TransferProgress:
+        progress = self._progress.get((shard, transfer_id))
         if progress is None:
             for other in [key for key in self._progress if key[0] == shard]:
                 del self._progress[other]
-            progress = self._progress[shard, copy_id] = TransferProgress()
+            progress = self._progress[shard, transfer_id] = TransferProgress()
         return progress
 
     async def throttle(self, writes: Iterable[tuple[ShardId, int]]) -> None:
@@ -225,7 +225,7 @@ class TransferSource:
         for shard, size in writes:
             record = self.machine.record(shard)
             if record.phase is Phase.MOVING:
-                progress = self._progress_of(shard, record.copy_id)
+                progress = self._progress_of(shard, record.transfer_id)
                 cost = size + WRITE_OVERHEAD_BYTES
                 longest = max(longest, progress.charge(cost, record.restarts, now))
         return longest

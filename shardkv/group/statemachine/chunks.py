@@ -28,7 +28,7 @@ from shardkv.group.statemachine.change_log import ChangeLog
 from shardkv.group.statemachine.rows import change_counter, change_key
 from shardkv.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
 from shardkv.protocol.commands import COPY_END, ROWS_DONE, Chunk, changes_cursor, cursor_counter
-from shardkv.types import CopyId
+from shardkv.types import TransferId
 
 
 class PullResult(NamedTuple):
@@ -44,7 +44,7 @@ class OutgoingShard(NamedTuple):
 
     shard: ShardId
     number: ConfigNumber
-    copy_id: CopyId
+    transfer_id: TransferId
     prefix: bytes  # row prefix of the shard copy
     changes: ChangeLog
     frozen: bool
@@ -65,7 +65,7 @@ def pull(rows: Reader, source: OutgoingShard, cursor: bytes, bytes_max: int) -> 
         changed, next_counter = _read_changed_rows(rows, source, counter, bytes_max)
         found, next_cursor = tuple(sorted(changed.items())), changes_cursor(next_counter)
         left = total - next_counter
-    copy = source.shard, source.number, source.copy_id
+    copy = source.shard, source.number, source.transfer_id
     chunk = Chunk(*copy, cursor, next_cursor, found, source.level)
     return PullResult(chunk, end, left)
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from raft.types import Index
 from shardctrler.types import ConfigNumber
-from shardkv.types import CopyId
+from shardkv.types import TransferId
 
 CONFIG_SPAN: Final = 2**40
 """The size of each configuration's span.
@@ -40,11 +40,11 @@ def config_of_version(version: int) -> ConfigNumber:
     return ConfigNumber(version // CONFIG_SPAN)
 
 
-def renewed_copy_id(config: ConfigNumber, index: Index) -> CopyId:
+def renewed_transfer_id(config: ConfigNumber, index: Index) -> TransferId:
     """Return the copy ID of a transfer that the entry at `index` restarts after a recovery."""
-    return CopyId(epoch_start(config) + index)
+    return TransferId(epoch_start(config) + index)
 
 
-def is_renewed(copy_id: CopyId) -> bool:
-    """Return whether a copy ID was issued by `renewed_copy_id`. All others are log indexes."""
-    return copy_id >= CONFIG_SPAN
+def is_renewed(transfer_id: TransferId) -> bool:
+    """Return whether a copy ID was issued by `renewed_transfer_id`. All others are log indexes."""
+    return transfer_id >= CONFIG_SPAN

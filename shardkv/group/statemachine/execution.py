@@ -35,7 +35,7 @@ from shardkv.protocol.commands import (
     WriteStamp,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.types import DONE, Answer, Code, Version
+from shardkv.types import DONE, Answer, Code, KeyVersion
 
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
 # Every write needs these, and looking up an enum member takes 60 ns.
@@ -54,7 +54,7 @@ def write(
     op: Op,
     key: bytes,
     value: bytes,
-    if_version: Version | None,
+    if_version: KeyVersion | None,
     rows: Rows,
     stamp: WriteStamp = NO_STAMP,
 ) -> Answer:
@@ -136,14 +136,14 @@ def record_result(
     answer: Answer,
     rows: Rows,
 ) -> None:
-    """Record a result that may have more facts than fit into the session's row.
+    """Record a result that may have more details than fit into the session's row.
 
     Args:
         identity: The command's digest, or an object that computes it on demand.
     """
     session, seq, floor = command.session, command.seq, command.floor
     if answer.code is Code.OK:
-        held.batches.record(rows, session, seq, floor, answer.facts)
+        held.batches.record(rows, session, seq, floor, answer.details)
         answer = DONE
     held.sessions.record(rows, session, seq, floor, identity, answer)
 
@@ -155,8 +155,8 @@ def replay_result(
     held.sessions.acknowledge(rows, command.session, command.floor)
     answer = decode_answer(outcome.result)
     if answer.code is Code.OK:
-        facts = held.batches.lookup(rows, command.session, command.seq)
-        answer = Answer(Code.OK, facts)
+        details = held.batches.lookup(rows, command.session, command.seq)
+        answer = Answer(Code.OK, details)
     return answer
 
 

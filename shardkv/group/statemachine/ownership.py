@@ -93,7 +93,7 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import DONE, NO_COPY, Answer, Code
+from shardkv.types import DONE, NO_TRANSFER, Answer, Code
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
@@ -446,7 +446,7 @@ class OwnedShards:
         if isinstance(source, Answer):
             return source
         # A request for an older transfer starts the current one from the beginning.
-        cursor = request.cursor if request.copy_id in (NO_COPY, source.copy_id) else b""
+        cursor = request.cursor if request.transfer_id in (NO_TRANSFER, source.transfer_id) else b""
         return chunks.pull(rows, source, cursor, min(request.bytes_max, CHUNK_BYTES_MAX))
 
     def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
@@ -454,7 +454,7 @@ class OwnedShards:
         source, counter = self._outgoing_shard(request), cursor_counter(request.cursor)
         if isinstance(source, Answer):
             return source
-        assert counter is not None and request.copy_id == source.copy_id, request
+        assert counter is not None and request.transfer_id == source.transfer_id, request
         return chunks.changes_left(rows, source, counter, request.bytes_max)
 
     def _outgoing_shard(self, request: PullRequest) -> chunks.OutgoingShard | Answer:
@@ -468,7 +468,7 @@ class OwnedShards:
             destination or a later owner has installed it. TRANSFER_MISMATCH means that this replica
             has not reached that configuration or copy ID yet, and the caller should retry.
         """
-        _, shard, number, copy_id, *_ = request
+        _, shard, number, transfer_id, *_ = request
         if not 0 <= shard < self.nshards:
             return _BAD_COMMAND
         held = self.shards[shard]
@@ -478,9 +478,9 @@ class OwnedShards:
             return Answer(Code.STALE_CONFIG, (record.number,))
         if record.phase not in (Phase.MOVING, Phase.LEAVING) or record.number != number:
             return transitions.TRANSFER_MISMATCH
-        if copy_id > record.copy_id:
+        if transfer_id > record.transfer_id:
             return transitions.TRANSFER_MISMATCH
-        if not self.is_named and not epochs.is_renewed(record.copy_id):
+        if not self.is_named and not epochs.is_renewed(record.transfer_id):
             # The group was recovered and has not restarted this transfer yet (`transitions.renew`).
             # A destination that staged rows which this group has lost would mix two different
             # states of the shard and continue with the resulting sessions.
@@ -490,7 +490,7 @@ class OwnedShards:
         # Feature level 2 adds no rows that a group at level 1 cannot read.
         level = self.level if self.level > 2 else LEVEL_MIN
         return chunks.OutgoingShard(
-            shard, number, record.copy_id, held.prefix, held.changes, frozen, level
+            shard, number, record.transfer_id, held.prefix, held.changes, frozen, level
         )
 
     def row_range(self, shard: ShardId) -> tuple[bytes, bytes]:
@@ -587,7 +587,7 @@ class OwnedShards:
             self.shards[held.id] = held = self._new_shard(held.id, after)
         else:
             held.record = after
-        is_new_transfer = after.copy_id != before.copy_id
+        is_new_transfer = after.transfer_id != before.transfer_id
         if is_new_transfer:
             held.start_change_log()
         self._refresh_shard(held, rows)

@@ -55,7 +55,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import COPY_END, COUNTER
-from shardkv.types import NO_COPY, NO_GENERATION, CopyId, Generation, Row
+from shardkv.types import NO_GENERATION, NO_TRANSFER, Generation, Row, TransferId
 
 CONFIG_KEY: Final = b"c"
 RECORDS: Final = (b"r", b"s")
@@ -116,9 +116,9 @@ class ShardRecord(NamedTuple):
     """The generation of the live or staged rows. It is NO_GENERATION if and only if ABSENT."""
     peer: GroupId = GroupId(0)
     """The source group if ARRIVING, the destination if MOVING or LEAVING, and otherwise 0."""
-    copy_id: CopyId = NO_COPY
+    transfer_id: TransferId = NO_TRANSFER
     """The outgoing transfer if MOVING or LEAVING. If ARRIVING, the transfer being staged, or
-    NO_COPY before its first chunk.
+    NO_TRANSFER before its first chunk.
     """
     cursor: bytes = b""
     """If ARRIVING, the position at which the next chunk must start."""
@@ -164,8 +164,8 @@ def encode_record(record: ShardRecord) -> bytes:
 def decode_record(key: bytes, row: bytes) -> ShardRecord:
     """Decode a shard record. Raise `RowDamaged` if it is malformed."""
     fields = _unpack_fields(key, row, len(ShardRecord._fields))
-    phase, number, taken_in, generation, peer, copy_id, cursor, restarts = fields
-    numbers = (phase, number, taken_in, generation, peer, copy_id, restarts)
+    phase, number, taken_in, generation, peer, transfer_id, cursor, restarts = fields
+    numbers = (phase, number, taken_in, generation, peer, transfer_id, restarts)
     if (
         any(type(n) is not int or n < 0 for n in numbers)
         or phase not in Phase._value2member_map_
@@ -180,9 +180,9 @@ def copy_prefix(shard: ShardId, generation: Generation) -> bytes:
     return _PREFIX.pack(b"s", shard, generation)
 
 
-def changes_prefix(shard: ShardId, copy_id: CopyId) -> bytes:
+def changes_prefix(shard: ShardId, transfer_id: TransferId) -> bytes:
     """Return the key prefix of all change rows of a transfer."""
-    return _PREFIX.pack(b"m", shard, copy_id)
+    return _PREFIX.pack(b"m", shard, transfer_id)
 
 
 def change_key(prefix: bytes, counter: int) -> bytes:

@@ -58,7 +58,7 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.transaction_table import TransactionTable
 from shardkv.group.statemachine.ttl import TtlTable
 from shardkv.protocol.commands import NO_STAMP, WriteStamp
-from shardkv.types import NO_GENERATION, CopyId, Generation
+from shardkv.types import NO_GENERATION, Generation, TransferId
 
 OUTGOING_PHASES: Final = (Phase.MOVING, Phase.LEAVING)
 """The phases of an outgoing shard, in which it has change rows."""
@@ -122,7 +122,7 @@ class HeldShard:
         A new copy ID has no change rows yet. Searching for them would step over the leftovers of
         earlier transfers.
         """
-        prefix = changes_prefix(self.id, self.record.copy_id)
+        prefix = changes_prefix(self.id, self.record.transfer_id)
         self.changes = ChangeLog(prefix, len(self.prefix))
 
     def _stored_versions(self, rows: Reader) -> tuple[int, int, int]:
@@ -227,7 +227,7 @@ class HeldShard:
         if record.phase not in OUTGOING_PHASES:
             self.changes = None
         else:
-            prefix = changes_prefix(self.id, record.copy_id)
+            prefix = changes_prefix(self.id, record.transfer_id)
             if self.changes is None or self.changes.prefix != prefix:
                 count = count_changes(rows, prefix)
                 self.changes = ChangeLog(prefix, len(self.prefix), count)
@@ -238,7 +238,9 @@ class HeldShard:
 def live_prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
     """Return the prefixes of all rows that a record references. Any other rows are garbage."""
     rows = () if record.generation == NO_GENERATION else (copy_prefix(shard, record.generation),)
-    changes = (changes_prefix(shard, record.copy_id),) if record.phase in OUTGOING_PHASES else ()
+    changes = (
+        (changes_prefix(shard, record.transfer_id),) if record.phase in OUTGOING_PHASES else ()
+    )
     return rows + changes
 
 
@@ -248,7 +250,7 @@ def find_garbage(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
         while (found := next(iter(rows.range(cursor, end)), None)) is not None:
             shard, number = parse_copy_key(found[0])
             if found[0] < CHANGES[1]:
-                prefix = changes_prefix(shard, CopyId(number))
+                prefix = changes_prefix(shard, TransferId(number))
             else:
                 prefix = copy_prefix(shard, Generation(number))
             if prefix not in alive:

@@ -446,8 +446,8 @@ class StoreMachine(OwnedShards):
             self, held, command.op, key, command.value or b"", None, rows, stamp
         )
         if command.value is not None:
-            held.history.record_writer(rows, key, answer.facts[0], stamp)
-        return Answer(_OK, _base_of(held, answer.facts[0]))
+            held.history.record_writer(rows, key, answer.details[0], stamp)
+        return Answer(_OK, _base_of(held, answer.details[0]))
 
     def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
         if self.level < hinted_codec.FORMAT:
@@ -520,7 +520,7 @@ class StoreMachine(OwnedShards):
         """Open a session with an owner row, which migrates and is deleted with the session."""
         answer = self._open_session(held, rows)
         if answer.code is _OK:
-            key = owner_key(held.prefix, answer.facts[0])
+            key = owner_key(held.prefix, answer.details[0])
             self.track_changes(held, rows).put(key, encode_owner(command.user))
         return answer
 
@@ -555,11 +555,11 @@ class StoreMachine(OwnedShards):
         highest, highest_deleted = held.highest, held.highest_deleted
         versions: list[int] = []
         for at, write in enumerate(writes):
-            code, facts = execution.write(self, held, *write[:4], overlay)
+            code, details = execution.write(self, held, *write[:4], overlay)
             if code is not _OK:
                 held.highest, held.highest_deleted = highest, highest_deleted
-                return Answer(code, (*facts, at))
-            versions += facts
+                return Answer(code, (*details, at))
+            versions += details
         execution.apply_buffered_writes(overlay, rows)
         return Answer(Code.OK, tuple(versions))
 

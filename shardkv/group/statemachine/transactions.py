@@ -80,7 +80,7 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
     overlays = [Overlay(rows) for _ in parts]
-    facts: list[int] = []
+    details: list[int] = []
     at = 0
     for held, part, overlay in zip(shards, parts, overlays, strict=True):
         for write in part.writes:
@@ -95,11 +95,11 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
                 held.ttls.keep_ttl(overlay, write.key, before, new[0])
             elif write.ttl_ms is not None:
                 held.ttls.set_ttl(overlay, write.key, new[0], write.ttl_ms)
-            facts += new
+            details += new
             at += 1
     for held, overlay in zip(shards, overlays, strict=True):
         execution.apply_buffered_writes(overlay, machine.track_changes(held, rows))
-    return Answer(Code.OK, tuple(facts))
+    return Answer(Code.OK, tuple(details))
 
 
 def transact_idempotent(
@@ -161,7 +161,7 @@ def try_write(
 def _add(machine: OwnedShards, held: HeldShard, addition: Addition, rows: Rows) -> Answer:
     """Add to an integer value.
 
-    The result's facts are the new version, the absolute value of the sum, and 1 if the sum is
+    The result's details are the new version, the absolute value of the sum, and 1 if the sum is
     negative (otherwise 0).
     """
     key, number, if_version, _ = addition

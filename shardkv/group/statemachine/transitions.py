@@ -10,7 +10,7 @@ from typing import Final
 
 from raft.types import GroupId, Index
 from shardctrler.types import NO_GROUP, ConfigNumber
-from shardkv.group.statemachine.epochs import is_renewed, renewed_copy_id
+from shardkv.group.statemachine.epochs import is_renewed, renewed_transfer_id
 from shardkv.group.statemachine.phases import Event, Phase, next_phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.limits import RESTARTS_MAX
@@ -19,12 +19,12 @@ from shardkv.protocol.commands import (
     Drop,
     Freeze,
     Install,
+    MigrationStep,
     RecoverMigration,
     RestartTransfer,
-    ShardStep,
     changes_cursor,
 )
-from shardkv.types import DONE, NO_COPY, Answer, Code, CopyId, Generation
+from shardkv.types import DONE, NO_TRANSFER, Answer, Code, Generation, TransferId
 
 TRANSFER_MISMATCH: Final = Answer(Code.TRANSFER_MISMATCH)
 
@@ -71,10 +71,10 @@ def assign(
         phase = next_phase(record.phase, Event.UNASSIGNED)
         return record._replace(phase=phase, number=number)
     phase = next_phase(record.phase, Event.REASSIGNED)
-    return record._replace(phase=phase, number=number, peer=owner, copy_id=CopyId(index))
+    return record._replace(phase=phase, number=number, peer=owner, transfer_id=TransferId(index))
 
 
-def fence(record: ShardRecord, step: ShardStep) -> Answer | None:
+def fence(record: ShardRecord, step: MigrationStep) -> Answer | None:
     """Return the rejection for a step of another configuration, or None if the numbers match."""
     if step.number < record.number:
         return Answer(Code.STALE_CONFIG, (record.number,))
@@ -93,15 +93,19 @@ def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
         return DONE  # a duplicate that arrived after the install
     if record.phase is not Phase.ARRIVING:
         return TRANSFER_MISMATCH
-    if record.copy_id in (NO_COPY, chunk.copy_id):
+    if record.transfer_id in (NO_TRANSFER, chunk.transfer_id):
         if chunk.cursor < record.cursor:
             return DONE  # a duplicate of a chunk that is already staged
         if chunk.cursor != record.cursor:
             return TRANSFER_MISMATCH
-        return record._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
-    if chunk.copy_id > record.copy_id and not chunk.cursor and int(record.generation) != index:
+        return record._replace(transfer_id=chunk.transfer_id, cursor=chunk.next_cursor)
+    if (
+        chunk.transfer_id > record.transfer_id
+        and not chunk.cursor
+        and int(record.generation) != index
+    ):
         return record._replace(
-            generation=Generation(index), copy_id=chunk.copy_id, cursor=chunk.next_cursor
+            generation=Generation(index), transfer_id=chunk.transfer_id, cursor=chunk.next_cursor
         )
     return TRANSFER_MISMATCH
 
@@ -115,7 +119,7 @@ def install(record: ShardRecord, step: Install) -> Outcome:
         return DONE
     if record.phase is not Phase.ARRIVING:
         return TRANSFER_MISMATCH
-    if record.copy_id != step.copy_id or record.cursor != changes_cursor(step.end):
+    if record.transfer_id != step.transfer_id or record.cursor != changes_cursor(step.end):
         return TRANSFER_MISMATCH
     return ShardRecord(
         next_phase(record.phase, Event.INSTALLED),
@@ -127,7 +131,7 @@ def install(record: ShardRecord, step: Install) -> Outcome:
 
 def freeze(record: ShardRecord, step: Freeze) -> Outcome:
     """Freeze the shard at the source, which stops serving it from this entry on."""
-    if record.copy_id != step.copy_id:
+    if record.transfer_id != step.transfer_id:
         return TRANSFER_MISMATCH
     if record.phase is Phase.LEAVING:
         return DONE
@@ -142,13 +146,13 @@ def restart(record: ShardRecord, step: RestartTransfer, index: Index) -> Outcome
     A copy ID is a log index and must be unique, so a second start within the same entry is
     rejected.
     """
-    if record.phase is not Phase.MOVING or record.copy_id != step.copy_id:
+    if record.phase is not Phase.MOVING or record.transfer_id != step.transfer_id:
         return TRANSFER_MISMATCH
-    if int(record.copy_id) == index:
+    if int(record.transfer_id) == index:
         return TRANSFER_MISMATCH
     return record._replace(
         phase=next_phase(record.phase, Event.RESTARTED),
-        copy_id=CopyId(index),
+        transfer_id=TransferId(index),
         restarts=min(record.restarts + 1, RESTARTS_MAX),
     )
 
@@ -182,12 +186,12 @@ def renew(record: ShardRecord, step: RecoverMigration, index: Index) -> Outcome:
         )
     if record.phase not in (Phase.MOVING, Phase.LEAVING):
         return TRANSFER_MISMATCH
-    if is_renewed(record.copy_id):
+    if is_renewed(record.transfer_id):
         return DONE
     event = Event.FROZEN if record.phase is Phase.MOVING else Event.RENEWED
     return record._replace(
         phase=next_phase(record.phase, event),
-        copy_id=renewed_copy_id(step.recovered_in, index),
+        transfer_id=renewed_transfer_id(step.recovered_in, index),
         restarts=0,
     )
 
@@ -243,7 +247,7 @@ def abandon(
     if previous == gid and not lost:
         phase = next_phase(record.phase, Event.ABANDONED)
         return record._replace(
-            phase=phase, number=number, peer=NO_GROUP, copy_id=NO_COPY, restarts=0
+            phase=phase, number=number, peer=NO_GROUP, transfer_id=NO_TRANSFER, restarts=0
         )
     phase = next_phase(record.phase, Event.LOST)
     return ShardRecord(phase, number=record.number, taken_in=record.taken_in)

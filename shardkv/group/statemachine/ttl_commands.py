@@ -82,7 +82,7 @@ def _advance_clock(machine: OwnedShards, held: HeldShard, time: int, wall: int, 
 
 
 def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
-    """Delete expired keys. The result's only fact is the number of keys deleted."""
+    """Delete expired keys. The result's only detail is the number of keys deleted."""
     if machine.level < FORMAT:
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
@@ -101,7 +101,7 @@ def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Row
 def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
     """Renew or change TTLs.
 
-    The result's facts are the positions of the keys that are absent or were overwritten.
+    The result's details are the positions of the keys that are absent or were overwritten.
     """
     if machine.level < FORMAT:
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))

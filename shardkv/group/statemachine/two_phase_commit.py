@@ -226,7 +226,7 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
 
 
 def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-    """Validate and store a prepared part. The result's facts are as for a `Commit`."""
+    """Validate and store a prepared part. The result's details are as for a `Commit`."""
     txns, id_, writes = held.txns, command.id, command.writes
     is_piece = command.is_piece
     if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
@@ -235,12 +235,12 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     if failed_check is not None:
         return Answer(Code.CHECK_FAILED, failed_check)
     highest = held.highest, held.highest_deleted
-    facts: list[int] = []
+    details: list[int] = []
     prepared: list[PreparedWrite] = []
     if transactions.are_puts(writes):  # these cannot fail, so no trial run is needed
         for put in cast(transactions.Puts, writes):
             held.highest += 1
-            facts.append(held.highest)
+            details.append(held.highest)
             prepared.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
     else:
         overlay = Overlay(rows)
@@ -249,7 +249,7 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
             if code is not _OK:
                 held.highest, held.highest_deleted = highest
                 return Answer(code, (*new, at))
-            facts += new
+            details += new
             prepared.append(_to_prepared_write(write, new, held.ttls.time))
     if highest != (held.highest, held.highest_deleted):
         held.store_versions(rows)
@@ -258,19 +258,19 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     txns.add_part(rows, part)
     held.update_fast_paths()
     machine.parts_prepared += 1
-    return Answer(Code.OK, tuple(facts))
+    return Answer(Code.OK, tuple(details))
 
 
 def _to_prepared_write(
-    write: BatchWrite | Addition, facts: Sequence[int], now: int
+    write: BatchWrite | Addition, details: Sequence[int], now: int
 ) -> PreparedWrite:
     """Convert a write that passed its trial run to a `PreparedWrite`. `now` is the shard's time."""
     ttl = KEEP_TTL if write.ttl_ms == KEEP_TTL_MS else write.ttl_ms or 0
     due = now + ttl if ttl > 0 else 0
     if isinstance(write, Addition):
-        total = -facts[1] if facts[2] else facts[1]
-        return PreparedWrite(Op.PUT, write.key, b"%d" % total, facts[0], ttl, due)
-    return PreparedWrite(write.op, write.key, write.value, facts[0], ttl, due)
+        total = -details[1] if details[2] else details[1]
+        return PreparedWrite(Op.PUT, write.key, b"%d" % total, details[0], ttl, due)
+    return PreparedWrite(write.op, write.key, write.value, details[0], ttl, due)
 
 
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:

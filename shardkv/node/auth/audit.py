@@ -131,6 +131,6 @@ def format_audit_line(
     time: str, event: str, audit_event: AuditEvent | None, outcome: str, count: int
 ) -> bytes:
     """Format a log line as escaped ASCII, so that no field can forge another line."""
-    facts = {**(audit_event._asdict() if audit_event is not None else {}), "outcome": outcome}
-    texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}
+    details = {**(audit_event._asdict() if audit_event is not None else {}), "outcome": outcome}
+    texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in details.items()}
     return json.dumps({"time": time, "event": event, **texts, "count": count}).encode() + b"\n"

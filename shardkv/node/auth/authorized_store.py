@@ -38,7 +38,7 @@ from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.usage import LIMIT_DEFAULT
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import BatchOperation, Row, Version
+from shardkv.types import BatchOperation, KeyVersion, Row
 
 Key = TypeVar("Key", bound=bytes | str)
 P = ParamSpec("P")
@@ -112,7 +112,7 @@ class AuthorizedClerk:
     merge = _requires_permission(HINTED_WRITE)(Clerk.merge)  # it accepts only siblings of this key
 
     async def renew(
-        self, keys: Mapping[bytes, Version], *, timeout: float | None = None
+        self, keys: Mapping[bytes, KeyVersion], *, timeout: float | None = None
     ) -> Sequence[bytes]:
         self._authorize_all(WRITE, keys)
         return await self.clerk.renew(keys, timeout=timeout)
@@ -149,7 +149,7 @@ class AuthorizedClerk:
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
-    ) -> Sequence[Version]:
+    ) -> Sequence[KeyVersion]:
         operation_list = list(operations)
         self._authorize_all(WRITE, [each.key for each in operation_list])
         return await self.clerk.batch(
@@ -306,8 +306,8 @@ class AuthorizedFiles:
         self._store.require(LIST, prefix)
         return self._files.list(prefix, **options)
 
-    async def noted(
+    async def recorded_upload(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
         self._store.require(WRITE, key)
-        return await self._files.noted(key, once, timeout)
+        return await self._files.recorded_upload(key, once, timeout)

@@ -23,7 +23,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import MIB
 from shardkv.protocol.files import HEAD
-from shardkv.types import Append, BatchOperation, Delete, Put, Version
+from shardkv.types import Append, BatchOperation, Delete, KeyVersion, Put
 from simulator.cluster import SimCluster
 from tests.support.fake_store import FakeStore, Fate
 
@@ -146,7 +146,7 @@ def test_unknown_outcome_takes_precedence_and_exits_3() -> None:
     assert end.value.status == Exit.UNKNOWN
 
     some: list[ShardBatch] = []
-    errors: list[ShardKVError] = [VersionMismatch(Version(1)), OutcomeUnknown("lost")]
+    errors: list[ShardKVError] = [VersionMismatch(KeyVersion(1)), OutcomeUnknown("lost")]
     for error in errors:
         some.append(ShardBatch(1, (Put(b"k", b"v"),), error=error))
     with pytest.raises(Failure, match="0 of 2 shards succeeded") as end:

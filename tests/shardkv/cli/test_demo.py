@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.cli.demo import DemoFailed, Files, Probes, check_counter, check_files, run
-from shardkv.types import Row, Version
+from shardkv.types import KeyVersion, Row
 
 LOG = b"0 1\n1 1\n0 2\n1 2\n"
 
@@ -43,7 +43,7 @@ class Held:
     """A store that holds one row under every key."""
 
     def __init__(self, value: bytes | None, version: int) -> None:
-        self._row = Row(value, Version(version))
+        self._row = Row(value, KeyVersion(version))
 
     async def get_row(self, key: bytes) -> Row:
         return self._row

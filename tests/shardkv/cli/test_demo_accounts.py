@@ -15,12 +15,12 @@ from shardkv.cli.demo import (
     retry_until_answered,
 )
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.types import Row, Version
+from shardkv.types import KeyVersion, Row
 
 
 def rows(*balances: int) -> list[Row]:
     rest = [OPENING] * (ACCOUNTS - len(balances))
-    return [Row(b"%d" % balance, Version(1)) for balance in (*balances, *rest)]
+    return [Row(b"%d" % balance, KeyVersion(1)) for balance in (*balances, *rest)]
 
 
 def test_lost_money_or_a_negative_balance_is_detected() -> None:

@@ -22,7 +22,7 @@ from shardkv.client.row_import import RowImporter
 from shardkv.errors import DiskFull
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 ODD = [
     b"\x00", b"\xff" * 10, b"..", b"/", b"a/../b", b"%2e%2e", b"a\nb", b"\r", b'"', b"\\u0000",
@@ -34,7 +34,7 @@ ODD = [
 def write(directory: Path, rows: list[tuple[bytes, bytes]]) -> Path:
     with ExportWriter(directory, b"") as writer:
         for key, value in rows:
-            writer.add(ListEntry(key, Version(1), value))
+            writer.add(ListEntry(key, KeyVersion(1), value))
     return directory / NAME
 
 
@@ -124,10 +124,10 @@ def test_interrupted_import_reports_its_progress() -> None:
     class Full:
         left = 1100
 
-        async def _put_each(self, rows: list[object]) -> list[Version | DiskFull]:
+        async def _put_each(self, rows: list[object]) -> list[KeyVersion | DiskFull]:
             written, self.left = min(self.left, len(rows)), max(0, self.left - len(rows))
             full = DiskFull(ShardId(1), GroupId(1))
-            return [Version(1)] * written + [full] * (len(rows) - written)
+            return [KeyVersion(1)] * written + [full] * (len(rows) - written)
 
     store, rows = Full(), iter([(b"%d" % number, b"") for number in range(3000)])
     progress = "incomplete: the first 1024 rows were written, the next 1024 may have been, and no"
@@ -213,7 +213,7 @@ def test_concurrently_created_file_is_not_overwritten(tmp_path: Path) -> None:
 
 def test_an_export_that_fails_leaves_nothing_behind(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError), ExportWriter(tmp_path / "out", b"") as writer:
-        writer.add(ListEntry(b"a", Version(1), b"1"))
+        writer.add(ListEntry(b"a", KeyVersion(1), b"1"))
         raise RuntimeError("the cluster went away")
 
     assert list(tmp_path.iterdir()) == []
@@ -227,7 +227,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path) -> None:
         os.dup2(full, writer._out._file.fileno())
         os.close(full)
         for number in range(3000):
-            writer.add(ListEntry(b"key %d" % number, Version(1), bytes(1000)))
+            writer.add(ListEntry(b"key %d" % number, KeyVersion(1), bytes(1000)))
 
     assert list(tmp_path.iterdir()) == []
 

@@ -13,7 +13,7 @@ from shardkv.client.interchange.redis_segments import CollectionSurvey
 from shardkv.client.row_import import RowImporter
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 LONG = os.urandom(1_300_000)
 
@@ -56,7 +56,7 @@ async def _there_and_back(tmp_path: Path) -> None:
 
 def test_out_of_order_file_parts_are_rejected(tmp_path: Path) -> None:
     first, second = FilePart(b"f", 10, b"12345", 0), FilePart(b"f", 10, b"67890", 5)
-    plain = ListEntry(b"k", Version(1), b"v")
+    plain = ListEntry(b"k", KeyVersion(1), b"v")
     wrong = ([second], [first, first], [first, plain], [first, second._replace(key=b"g")])
     for number, rows in enumerate([[first, second, plain], *wrong]):
         with ExportWriter(tmp_path / str(number), b"") as writer:

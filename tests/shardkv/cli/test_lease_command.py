@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import OutcomeUnknown, aio
 from shardkv.cli import locks
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 
 def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
@@ -21,7 +21,7 @@ def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
         async with aio.open(tmp_path / "store", shards=2) as kv, kv.lease() as lease:
             put, tried = lease.put, []
 
-            async def put_unheard(key: bytes, value: bytes) -> Version:
+            async def put_unheard(key: bytes, value: bytes) -> KeyVersion:
                 version = await put(key, value)
                 tried.append(version)
                 if len(tried) == 1:

@@ -49,7 +49,7 @@ from shardkv.protocol.commands import (
     OpenSession,
 )
 from shardkv.protocol.kv import Frame, Leader, Proposal, Reply, Status
-from shardkv.types import ABSENT, Append, Delete, Put, Row, Version
+from shardkv.types import ABSENT, Append, Delete, KeyVersion, Put, Row
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
 
@@ -82,7 +82,17 @@ def test_put_append_delete_and_get_round_trip() -> None:
             await clerk.get(KEY),
         ]
 
-    assert with_clerk(scenario) == [None, ABSENT, 1, 2, Row(b"ab", Version(2)), None, None, 3, b""]
+    assert with_clerk(scenario) == [
+        None,
+        ABSENT,
+        1,
+        2,
+        Row(b"ab", KeyVersion(2)),
+        None,
+        None,
+        3,
+        b"",
+    ]
 
 
 def test_text_is_utf8_and_two_normal_forms_are_two_keys() -> None:
@@ -627,7 +637,7 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
         expire = ExpireSessions(shard, ((1, 1),))  # type: ignore[arg-type]
-        assert group.apply(encode(expire)).facts == (1,)
+        assert group.apply(encode(expire)).details == (1,)
         store.fates.append(fate)
         if moved:  # a former leader answers the first frame
             group.leader = next(each for each in group.members if each != group.leader)

@@ -53,7 +53,7 @@ from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.protocol.reads import (
     ReadRejection,
 )
-from shardkv.types import Answer, Code, Put, Row, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, Put, Row, SessionId
 from tests.support.clerk_reads import KEY, ReadServingStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
@@ -843,7 +843,7 @@ def test_renewal_limits_concurrent_shard_requests() -> None:
     async def scenario(_: FakeStore, clerk: Clerk) -> None:
         under_way, most, times = 0, 0, set[bool]()
 
-        async def ask(part: Mapping[bytes, Version], left: float) -> Sequence[bytes]:
+        async def ask(part: Mapping[bytes, KeyVersion], left: float) -> Sequence[bytes]:
             nonlocal under_way, most
             under_way, most = under_way + 1, max(most, under_way + 1)
             times.add(left <= 5.0)
@@ -851,7 +851,7 @@ def test_renewal_limits_concurrent_shard_requests() -> None:
             under_way -= 1
             return list(part)
 
-        keys = {b"%d" % number: Version(1) for number in range(500)}
+        keys = {b"%d" % number: KeyVersion(1) for number in range(500)}
         assert sorted(await clerk._internals.call_per_shard(keys, 1, 5.0, ask)) == sorted(keys)
         assert (most, times) == (CONCURRENT_RENEWALS_MAX, {True})
 

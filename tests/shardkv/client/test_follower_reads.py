@@ -19,11 +19,11 @@ from shardkv.protocol.reads import (
     decode_read,
     encode_read_reply,
 )
-from shardkv.types import LOCKED, Row, Version
+from shardkv.types import LOCKED, KeyVersion, Row
 from tests.support.processes import wait_for
 from tests.support.socket_group import World
 
-FROM_FOLLOWER = ServedRow(Row(b"follower", Version(1)), 1)
+FROM_FOLLOWER = ServedRow(Row(b"follower", KeyVersion(1)), 1)
 
 
 class SaturatedWorld(World):

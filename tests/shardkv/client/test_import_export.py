@@ -16,7 +16,7 @@ from shardkv.client.interchange.native import FilePart
 from shardkv.client.internals import ClientInternals
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 FORMATS = Path(__file__).parents[2] / "formats"
 
@@ -111,7 +111,7 @@ def test_a_checksummed_export_is_imported_with_its_files(kv: shardkv.Store, tmp_
     with ExportWriter(tmp_path, b"") as writer:
         writer.add_part(FilePart(b"file", 4, b"da", 0))
         writer.add_part(FilePart(b"file", 4, b"ta", 2))
-        writer.add(ListEntry(b"key", Version(1), b"1"))
+        writer.add(ListEntry(b"key", KeyVersion(1), b"1"))
 
     assert kv.import_file(tmp_path / NAME, "p/") == (2, 5)
     assert kv.get("p/key") == b"1"

@@ -23,7 +23,7 @@ from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import stored, tiny  # noqa: F401
 
@@ -86,7 +86,7 @@ def old_export(place: Path, kind: str, rows: Mapping[bytes, bytes], ttl: int | N
     if kind == "native":
         with ExportWriter(place, b"", keep_ttl=True) as out:
             for key in sorted(rows):
-                out.add(ListEntry(key, Version(1), rows[key]), ttl)
+                out.add(ListEntry(key, KeyVersion(1), rows[key]), ttl)
         return place / NAME
     writer, path = WRITERS[kind](), place / f"old.{kind}"
     path.write_bytes(writer.begin() + b"".join(writer.row(k, rows[k], ttl) for k in sorted(rows)))
@@ -194,7 +194,7 @@ async def test_an_interrupted_import_leaves_a_collection_as_it_was(
     rows, put = large_list(), kv.put
     await kv.put("q", "old")
 
-    async def failing(key: bytes, value: bytes, **options: Any) -> Version:
+    async def failing(key: bytes, value: bytes, **options: Any) -> KeyVersion:
         if value == rows[max(rows)]:
             raise shardkv.Closed
         return await put(key, value, **options)

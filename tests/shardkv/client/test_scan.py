@@ -38,7 +38,7 @@ from shardkv.protocol.lists import (
 )
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Code, Version
+from shardkv.types import Answer, Code, KeyVersion
 from tests.support.stores import group_info
 
 SHARDS = 12
@@ -61,7 +61,7 @@ class Store:
         self.starts_max = SHARDS
         self.rows: dict[ShardId, list[ListEntry]] = {ShardId(s): [] for s in range(SHARDS)}
         self.all = [
-            ListEntry(b"%06d" % key, Version(1), value)
+            ListEntry(b"%06d" % key, KeyVersion(1), value)
             for key in sorted(rng.sample(range(10**6), count))
         ]
         for row in self.all:

@@ -21,7 +21,7 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.stores import S0, S1, A
 
 BOTH = (S0, S1)
@@ -29,7 +29,7 @@ EPOCH = 3
 
 
 def row(key: bytes, version: int, value: bytes | None = b"v") -> ListEntry:
-    return ListEntry(key, Version(version), value if version else None)
+    return ListEntry(key, KeyVersion(version), value if version else None)
 
 
 def reply(*rows: ListEntry) -> FeedResponse:
@@ -80,7 +80,7 @@ def test_a_full_page_is_followed_by_a_linearizable_request(rows: int, is_full: b
 def test_a_reply_separates_omitted_values_from_empty_values_and_deletes() -> None:
     heard = reply(row(b"empty", 1, b""), row(b"deleted", 0), row(b"omitted", 2, None))
 
-    assert heard.changes == [Change(b"empty", b"", Version(1)), Change(b"deleted", None, GONE)]
+    assert heard.changes == [Change(b"empty", b"", KeyVersion(1)), Change(b"deleted", None, GONE)]
     assert heard.unread == [(b"omitted", 2)]
     assert heard.next_position is None
 
@@ -178,6 +178,6 @@ def test_a_cursor_in_the_first_epoch_survives_encoding(shard: int) -> None:
 
 
 def test_splitting_changes_by_size_keeps_all_of_them_in_order() -> None:
-    changes = [Change(b"%d" % at, b"v", Version(1)) for at in range(5)]
+    changes = [Change(b"%d" % at, b"v", KeyVersion(1)) for at in range(5)]
 
     assert list(split_changes(changes, 4)) == [changes[:2], changes[2:4], changes[4:]]

@@ -18,7 +18,7 @@ from shardkv.group.server.change_feed import RecentChanges
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 S = ShardId(0)
 REPLICAS = 3
@@ -117,7 +117,7 @@ class World:
         now = self.rows[applied]
         keys = [key for (_, key), _ in memory.changes_after(Index(mark.index))]
         rows = [
-            ListEntry(key, Version(now.get(key, 0)), b"" if key in now else None) for key in keys
+            ListEntry(key, KeyVersion(now.get(key, 0)), b"" if key in now else None) for key in keys
         ]
         return CaughtUp(self.epoch), applied, rows
 
@@ -152,7 +152,7 @@ class World:
             self.some_writes()
             for key, version in sorted(self.rows[-1].items()):
                 if key in page:
-                    self.watch.record_listed(ListEntry(key, Version(version)))
+                    self.watch.record_listed(ListEntry(key, KeyVersion(version)))
         gone, differ = self.watch.end_list([S])
         for change in gone:
             self.tell(change)
@@ -160,7 +160,7 @@ class World:
             self.some_writes()
             self.watch.record_read(key)
             now = self.rows[-1].get(key, 0)
-            self.tell(self.watch.record_row(ListEntry(key, Version(now), b"" if now else None)))
+            self.tell(self.watch.record_row(ListEntry(key, KeyVersion(now), b"" if now else None)))
         self.lost = False
 
     def run(self, steps: int) -> bool:

@@ -12,7 +12,7 @@ from shardkv.client.watches import split_changes
 from shardkv.coordination import Change
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.message import ClientGone
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.http import Answer, World, with_world
 
 
@@ -196,7 +196,7 @@ def test_event_source_gets_transient_errors_as_events_so_it_reconnects(tmp_path:
 def test_split_changes_bounds_the_size_of_each_part() -> None:
     """gRPC clients reject messages larger than 4 MiB."""
     sizes = [9, 1, 10, 11, 3, 3, 5]
-    changes = [Change(b"", bytes(size), Version(1)) for size in sizes]
+    changes = [Change(b"", bytes(size), KeyVersion(1)) for size in sizes]
 
     parts = [[len(change.value or b"") for change in part] for part in split_changes(changes, 10)]
 

@@ -88,7 +88,7 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
         store = AuthorizedClerk(
             clerk, KeyPermissions("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",))
         )
-        typed = TypedService(lambda: store, world.fronts[0].facts)
+        typed = TypedService(lambda: store, world.fronts[0].details)
 
         put = await typed.put(kv.PutRequest(key=b"cart/7", value=b"milk", consistency=kv.ONE), 5)
         assert (put.kept_by, put.version) == ("n1", 0)
@@ -118,7 +118,7 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
         by = cast(
             Any, SimpleNamespace(ensure_authorized=removed_meanwhile, audit_failure=lambda _: None)
         )
-        late = TypedService(lambda: store, world.fronts[0].facts, principal=by)
+        late = TypedService(lambda: store, world.fronts[0].details, principal=by)
         with pytest.raises(Refused, match="no longer"):
             await late.copies(kv.CopiesRequest(key=b"cart/7"), 5)
 

@@ -25,7 +25,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.types import NO_COPY, Answer, Code, Row, SessionId, Version
+from shardkv.types import NO_TRANSFER, Answer, Code, KeyVersion, Row, SessionId
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 
@@ -100,7 +100,7 @@ def test_frame_gets_one_result_per_operation() -> None:
         )
 
         read, *written = reply.results
-        assert read in (Row(None, Version(0)), Row(b"v", Version(1)))
+        assert read in (Row(None, KeyVersion(0)), Row(b"v", KeyVersion(1)))
         assert written == [
             Answer(Code.OK, (1,)),
             Answer(Code.SEQUENCE_REUSED),
@@ -263,7 +263,7 @@ def test_invalid_shard_pull_returns_specific_error_code() -> None:
 
         async def pull(gid: int, shard: int, number: int) -> Code:
             request = migration.PullRequest(
-                GroupId(gid), ShardId(shard), ConfigNumber(number), NO_COPY, b"", 1000
+                GroupId(gid), ShardId(shard), ConfigNumber(number), NO_TRANSFER, b"", 1000
             )
             body = await stranger.call(
                 to, migration.PULL, migration.encode_pull(request), timeout=1.0
@@ -450,7 +450,7 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
         to, shard = str(leader.address), SlotRouting(4)(b"k")
         opened = (await ask(stranger, to, encode(OpenSession(shard)))).results[0]
         assert isinstance(opened, Answer)
-        session, number = opened.facts[0], iter(range(1, 99))
+        session, number = opened.details[0], iter(range(1, 99))
         holders = [node for node in cluster.nodes.values() if ONE in node.host.replicas]
         followers = [node for node in holders if node is not leader]
         assert len(followers) == 2
@@ -472,7 +472,7 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
         followers[1].disk_space.has_disk_space = False
         await becomes(FailureReason.DISK_FULL)
         assert isinstance(await write(Op.DELETE), Answer)
-        assert (await ask(stranger, to, Get(b"k"))).results[0] == Row(None, Version(0))
+        assert (await ask(stranger, to, Get(b"k"))).results[0] == Row(None, KeyVersion(0))
         followers[0].disk_space.has_disk_space = True
         await becomes(Answer(Code.OK))
         leader.disk_space.has_disk_space = False

@@ -21,7 +21,7 @@ from shardkv.file_errors import FileExists, FileNotWritten, FileReplaced, NoSuch
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
 OLD, NEW, INLINE = b"old content.", b"NEW CONTENT!", b"in"
@@ -211,7 +211,7 @@ async def test_a_file_with_a_missing_chunk_is_not_committed() -> None:
 
         async def expire_a_chunk() -> None:
             assert await store.records(), "the record must exist before any chunk is permanent"
-            await store.kv._internals.set_ttls({(await store.chunks())[0]: Version(0)}, 1_000)
+            await store.kv._internals.set_ttls({(await store.chunks())[0]: KeyVersion(0)}, 1_000)
             await asyncio.sleep(2)
 
         store.before("set_ttls", expire_a_chunk)
@@ -380,7 +380,7 @@ async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent
         await store.notice()
         await store.collector.collect()
         last = (await store.chunks())[-1]
-        await store.kv._internals.set_ttls({last: Version(0)}, 0)
+        await store.kv._internals.set_ttls({last: KeyVersion(0)}, 0)
         await asyncio.sleep(KEPT * 1.5)
 
         await store.collector.collect()
@@ -396,8 +396,8 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
         long, short, _ = await store.chunks()
         await store.files.delete("f")
         await store.notice()
-        await store.kv._internals.set_ttls({long: Version(0)}, 600_000)
-        await store.kv._internals.set_ttls({short: Version(0)}, 1_000)
+        await store.kv._internals.set_ttls({long: KeyVersion(0)}, 600_000)
+        await store.kv._internals.set_ttls({short: KeyVersion(0)}, 1_000)
 
         await store.collector.collect()
 

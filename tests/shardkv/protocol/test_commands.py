@@ -46,7 +46,7 @@ from shardkv.protocol.commands import (
     check_key,
     check_value,
 )
-from shardkv.types import Answer, Code, CopyId, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, SessionId, TransferId
 from tests.support.stores import S0, S3, put
 
 MAX = limits.INTEGER_MAX
@@ -55,7 +55,7 @@ COMMANDS: list[Command] = [
     put(MAX, MAX, b"\x00\xff{..}/\n", b"", floor=MAX, if_version=MAX, shard=S3),
     put(7, 2, b"k" * 4096, b"v" * 2**20, if_version=0),
     Mutation(Op.APPEND, S0, SessionId(2), 9, 0, b"k", b"v"),
-    Mutation(Op.DELETE, S0, SessionId(2), 9, 3, b"k", b"", Version(4)),
+    Mutation(Op.DELETE, S0, SessionId(2), 9, 3, b"k", b"", KeyVersion(4)),
     Batch(S0, SessionId(2), 9, 0, (BatchWrite(Op.PUT, b"k"),)),
     Batch(
         S3,
@@ -63,8 +63,8 @@ COMMANDS: list[Command] = [
         MAX,
         MAX,
         (
-            BatchWrite(Op.PUT, b"k", b"v", Version(0)),
-            BatchWrite(Op.APPEND, b"\xff", b"v", Version(MAX)),
+            BatchWrite(Op.PUT, b"k", b"v", KeyVersion(0)),
+            BatchWrite(Op.APPEND, b"\xff", b"v", KeyVersion(MAX)),
             BatchWrite(Op.DELETE, b"l" * 4096, b"", None),
         )
         * 42,
@@ -74,14 +74,19 @@ COMMANDS: list[Command] = [
     ExpireSessions(S0, ((SessionId(1), 0), (SessionId(9), 70))),
     AdvanceShardAge(S3, AGE_STEP_MS_MAX),
     Configure(b"anything"),
-    Chunk(S3, ConfigNumber(4), CopyId(17), b"", b"dk2", ((b"dk1", b"r1"),)),
-    Chunk(S3, ConfigNumber(4), CopyId(17), b"dk2", ROWS_DONE, ()),
+    Chunk(S3, ConfigNumber(4), TransferId(17), b"", b"dk2", ((b"dk1", b"r1"),)),
+    Chunk(S3, ConfigNumber(4), TransferId(17), b"dk2", ROWS_DONE, ()),
     Chunk(
-        S3, ConfigNumber(4), CopyId(17), ROWS_DONE, changes_cursor(3), ((b"da", None), (b"t", b"r"))
+        S3,
+        ConfigNumber(4),
+        TransferId(17),
+        ROWS_DONE,
+        changes_cursor(3),
+        ((b"da", None), (b"t", b"r")),
     ),
-    Install(S3, ConfigNumber(4), CopyId(17), 3),
-    Freeze(S3, ConfigNumber(4), CopyId(17)),
-    RestartTransfer(S3, ConfigNumber(4), CopyId(17)),
+    Install(S3, ConfigNumber(4), TransferId(17), 3),
+    Freeze(S3, ConfigNumber(4), TransferId(17)),
+    RestartTransfer(S3, ConfigNumber(4), TransferId(17)),
     RecoverMigration(S3, ConfigNumber(4), ConfigNumber(6), arriving=True),
     Drop(S3, ConfigNumber(4)),
 ]
@@ -99,7 +104,7 @@ def test_command_encoding_is_stable() -> None:
     """Commands are stored in logs on disk, so a change here needs a new format number."""
     assert encode(put(3, 2, b"k", b"v", if_version=5)).hex() == "99010100030201c4016bc4017605"
     assert encode(Drop(S3, ConfigNumber(4))).hex() == "9401170304"
-    written = (BatchWrite(Op.PUT, b"k", b"v"), BatchWrite(Op.DELETE, b"l", b"", Version(5)))
+    written = (BatchWrite(Op.PUT, b"k", b"v"), BatchWrite(Op.DELETE, b"l", b"", KeyVersion(5)))
     assert (
         encode(Batch(S3, SessionId(3), 2, 1, written)).hex()
         == "98010403030201929401c4016bc40176c09403c4016cc40005c0"
@@ -330,7 +335,7 @@ def test_batch_limits() -> None:
     for bad, error in (
         (good._replace(key=b""), KeyEmpty),
         (good._replace(value=b"v" * (2**20 + 1)), ValueTooLong),
-        (good._replace(if_version=Version(-1)), VersionOutOfRange),
+        (good._replace(if_version=KeyVersion(-1)), VersionOutOfRange),
     ):
         with pytest.raises(error, match=r"^operation 2 of the batch: ") as caught:
             check_batch([good, good, bad, bad])
@@ -348,7 +353,7 @@ def test_different_batches_have_different_digests() -> None:
         digest(two, one),
         digest(one),
         digest(one, one),
-        digest(one, two._replace(if_version=Version(0))),
+        digest(one, two._replace(if_version=KeyVersion(0))),
         digest(one._replace(key=b"a", value=b"bc"), two),
         digest(one._replace(value=b"c" + b" 2 -1 1 1 de"), two),
         digest(one._replace(op=Op.APPEND), two),

@@ -36,9 +36,9 @@ from shardkv.protocol.kv import (
     encode_frame,
     encode_reply,
 )
-from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 
-PUT = Mutation(Op.PUT, ShardId(3), SessionId(1), 2, 1, b"key", b"value", Version(0))
+PUT = Mutation(Op.PUT, ShardId(3), SessionId(1), 2, 1, b"key", b"value", KeyVersion(0))
 
 TRACEPARENT = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
 
@@ -100,10 +100,10 @@ def test_reply_round_trips() -> None:
         12,
         Leader(NodeId("n1"), "127.0.0.1:7400"),
         (
-            Row(b"value", Version(3)),
+            Row(b"value", KeyVersion(3)),
             Answer(Code.OK, tuple(range(128))),
-            Row(None, Version(0)),
-            Row(b"", Version(1)),
+            Row(None, KeyVersion(0)),
+            Row(b"", KeyVersion(1)),
             Answer(Code.OK, (4,)),
             Answer(Code.NOT_READY, (12, 2)),
             *FailureReason,
@@ -157,7 +157,7 @@ def test_reply_without_results_round_trips(status: Status) -> None:
             frame(encode(Configure(b""))), "Configure is not a client command", id="a Configure"
         ),
         pytest.param(
-            frame(encode(Install(ShardId(1), ConfigNumber(1), CopyId(1), 0))),
+            frame(encode(Install(ShardId(1), ConfigNumber(1), TransferId(1), 0))),
             "Install is not a client command",
             id="an Install",
         ),
@@ -175,7 +175,9 @@ def test_the_largest_operation_fits_into_a_frame() -> None:
 
     assert read.operations == (Proposal(encode(largest), largest),)
 
-    rows = [BatchWrite(Op.PUT, b"k%d" % at, b"v" * 8188, Version(2**63 - 1)) for at in range(128)]
+    rows = [
+        BatchWrite(Op.PUT, b"k%d" % at, b"v" * 8188, KeyVersion(2**63 - 1)) for at in range(128)
+    ]
     batch = Batch(ShardId(3), SessionId(1), 2, 1, tuple(rows))
     read = decode_frame(encode_frame(GroupId(1), 1, [encode(batch)]))
     assert read.operations == (Proposal(encode(batch), batch),)
@@ -216,10 +218,10 @@ def test_any_fields_decode_or_raise_bad_frame(fields: list[object]) -> None:
 
 def test_shard_transfer_messages_round_trip() -> None:
     place = (GroupId(1), ShardId(2), ConfigNumber(3))
-    pull = migration.PullRequest(*place, CopyId(4), b"cursor", 1000, True)
+    pull = migration.PullRequest(*place, TransferId(4), b"cursor", 1000, True)
     settled = migration.TakeoverRequest(GroupId(1), ShardId(2), ConfigNumber(3))
-    reply = migration.TakeoverReply(True, 4, CopyId(5), "host:1")
-    chunk = Chunk(ShardId(2), ConfigNumber(3), CopyId(4), b"", b"dk", ((b"da", b"v"),))
+    reply = migration.TakeoverReply(True, 4, TransferId(5), "host:1")
+    chunk = Chunk(ShardId(2), ConfigNumber(3), TransferId(4), b"", b"dk", ((b"da", b"v"),))
     given = migration.PullReply(chunk, encode(chunk), Code.OK, 5, 6, 7, "host:1")
     refused = migration.PullReply(code=Code.TRANSFER_MISMATCH)
 

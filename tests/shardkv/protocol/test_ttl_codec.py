@@ -10,7 +10,7 @@ from shardkv.errors import InvalidArgument, TtlOutOfRange
 from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ExpireKeys, RenewTtls, TtlCommand, WithShardTimes, check_ttl
-from shardkv.types import SessionId, Version
+from shardkv.types import KeyVersion, SessionId
 
 S1, S2 = ShardId(1), ShardId(2)
 
@@ -22,8 +22,10 @@ S1, S2 = ShardId(1), ShardId(2)
         WithShardTimes((), 1_700_000_000_000, b"command"),
         ExpireKeys(S1, 7, 0, 0, (b"a", b"\xff")),
         ExpireKeys(S1, INTEGER_MAX, 1, EXPIRE_KEYS_MAX),
-        RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(INTEGER_MAX)))),
-        RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(0))), (0, None), SessionId(7), 2, 1),
+        RenewTtls(S2, ((b"a", KeyVersion(1)), (b"b", KeyVersion(INTEGER_MAX)))),
+        RenewTtls(
+            S2, ((b"a", KeyVersion(1)), (b"b", KeyVersion(0))), (0, None), SessionId(7), 2, 1
+        ),
     ],
 )
 def test_ttl_command_round_trips(command: TtlCommand) -> None:

@@ -28,7 +28,7 @@ OPERATIONS = {
 }  # fmt: skip
 NAMES = {
     "keys": "key", "name": "key", "request_id": "idempotency_key", "escaped": "encoded",
-    "shows_life": "with_ttl", "seconds": "ttl", "place": "path", "kind": "format",
+    "shows_ttl": "with_ttl", "seconds": "ttl", "place": "path", "kind": "format",
 }  # fmt: skip
 COMMAND_NAMES = {
     "batch": {"pairs": "value", "appends": "value", "deletes": "key", "conditions": "if_version"},

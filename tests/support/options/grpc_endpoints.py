@@ -94,7 +94,7 @@ def _send(method: Any, name: str, operation: str, cluster: Cluster, given: dict[
 
     async def call() -> None:
         store = AuthorizedClerk(cluster.front.clerk, PERMISSIONS)
-        handler = getattr(TypedService(lambda: store, cluster.front.facts), name)
+        handler = getattr(TypedService(lambda: store, cluster.front.details), name)
         if method.client_streaming:
             replies.append(await handler(requests()))
         elif not method.server_streaming:

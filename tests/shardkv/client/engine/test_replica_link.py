@@ -29,12 +29,12 @@ from shardkv.protocol.reads import (
     encode_read_reply,
 )
 from shardkv.protocol.reads import Result as Answered
-from shardkv.types import Answer, Code, Row, Version
+from shardkv.types import Answer, Code, KeyVersion, Row
 
 G, NUMBER = GroupId(1), 7
 MEMBERS = tuple(Address(name) for name in "abc")
 BEHIND = Answer(Code.WRONG_GROUP, (NUMBER - 1,))
-SERVED = ServedRow(Row(b"v", Version(1)), 4)
+SERVED = ServedRow(Row(b"v", KeyVersion(1)), 4)
 
 
 class Group:

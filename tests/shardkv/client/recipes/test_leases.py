@@ -12,7 +12,7 @@ from shardctrler.types import ShardId
 from shardkv.client.recipes import leases
 from shardkv.client.recipes.leases import HeldKeys, Lease
 from shardkv.errors import Unavailable
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.recipe_store import Keys
 
 TTL = 20.0
@@ -22,14 +22,14 @@ def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
     """A renewal of version 5 has reported that the key is missing at that version."""
     for now, writing in product((None, 4, 5, 6), (0, 1, 2)):
         held = HeldKeys()
-        held.record_write(b"other", Version(1))
+        held.record_write(b"other", KeyVersion(1))
         if now is not None:
-            held.record_write(b"a", Version(now))
+            held.record_write(b"a", KeyVersion(now))
         for _ in range(writing + 1):
             held.begin_write(b"a")
         held.end_write(b"a")
 
-        lost = held.remove_lost({b"a": Version(5), b"other": Version(1)}, [b"a"])
+        lost = held.remove_lost({b"a": KeyVersion(5), b"other": KeyVersion(1)}, [b"a"])
 
         assert lost == ([b"a"] if now == 5 and not writing else []), (now, writing)
         assert set(held.versions) == {b"other"} | ({b"a"} if now and not lost else set())
@@ -38,7 +38,7 @@ def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
 def test_lease_tracks_highest_version_of_concurrent_writes() -> None:
     held = HeldKeys()
     for version in (3, 7, 5):
-        held.record_write(b"a", Version(version))
+        held.record_write(b"a", KeyVersion(version))
 
     assert held.versions == {b"a": 7}
 
@@ -54,7 +54,7 @@ class Clerk(Keys):
     def shard_of(self, key: bytes) -> ShardId:
         return ShardId(key[-1] % 3)
 
-    async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: float) -> Sequence[bytes]:
+    async def renew_ttls(self, keys: Mapping[bytes, KeyVersion], timeout: float) -> Sequence[bytes]:
         (shard,) = {self.shard_of(key) for key in keys}
         self.most = max(self.most, len(keys))
         until = self.loop.time() + timeout

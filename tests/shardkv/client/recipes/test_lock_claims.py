@@ -14,7 +14,7 @@ from shardkv.client.recipes.lock_queue import (
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 
 TTL = 20.0
 
@@ -52,7 +52,7 @@ def test_lost_claim_is_not_revived_by_renewal() -> None:
 
 def test_lock_queue_is_ordered_by_version_not_key() -> None:
     claims = [
-        ListEntry(key, Version(version)) for key, version in ((b"a", 9), (b"b", 7), (b"c", 8))
+        ListEntry(key, KeyVersion(version)) for key, version in ((b"a", 9), (b"b", 7), (b"c", 8))
     ]
 
     for some in permutations(claims):

@@ -50,7 +50,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code, Row, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, Row, SessionId
 from simulator.serializability import Step as Done_
 from simulator.serializability import find_anomaly
 from tests.support.seeds import some
@@ -107,16 +107,16 @@ class Shard:
         return any(key in [each.key for each in part.writes] for _, part in self.parts.values())
 
     def write(self, part: Participant) -> tuple[int, ...]:
-        facts: list[int] = []
+        details: list[int] = []
         for write in part.writes:
             self.versions[write.key] += 1
             if isinstance(write, Addition):
                 self.balances[write.key] += write.number
-                facts += [1, abs(self.balances[write.key]), int(self.balances[write.key] < 0)]
+                details += [1, abs(self.balances[write.key]), int(self.balances[write.key] < 0)]
             else:
                 self.lists[write.key].append(write.value.decode())
-                facts.append(1)
-        return tuple(facts)
+                details.append(1)
+        return tuple(details)
 
 
 class World:
@@ -138,10 +138,10 @@ class World:
             if answer is OK:
                 shard.parts[number.id] = (self.loop.time(), part)
                 # A part's result is known as soon as its keys are locked.
-                facts: list[int] = []
+                details: list[int] = []
                 for write in part.writes:
-                    facts += [1, 0, 0] if isinstance(write, Addition) else [1]
-                shard.answers[at] = Answer(Code.OK, tuple(facts))
+                    details += [1, 0, 0] if isinstance(write, Addition) else [1]
+                shard.answers[at] = Answer(Code.OK, tuple(details))
         return shard.answers[at]
 
     def commit(
@@ -159,15 +159,15 @@ class World:
             if answer is not OK:
                 if answer.code is Code.CHECK_FAILED:
                     before = sum(len(each.checks) for each in parts[:at])
-                    answer = Answer(answer.code, (before + answer.facts[0], *answer.facts[1:]))
+                    answer = Answer(answer.code, (before + answer.details[0], *answer.details[1:]))
                 home.answers[number.id] = answer
                 return answer
         for other in others:
             assert number.id in self.shards[other].parts, "X1: committed without a prepared part"
-        facts = [fact for part in parts for fact in self.shards[part.shard].write(part)]
+        details = [fact for part in parts for fact in self.shards[part.shard].write(part)]
         if others:
             home.outcomes[number.id] = (self.loop.time(), others)
-        home.answers[number.id] = Answer(Code.OK, tuple(facts))
+        home.answers[number.id] = Answer(Code.OK, tuple(details))
         self.saw["over groups" if others else "one group"] += 1
         return home.answers[number.id]
 
@@ -238,7 +238,7 @@ class World:
                 for transaction, (since, _) in list(shard.parts.items()):
                     if self.loop.time() - since > patience:
                         answer = self.settle(transaction)
-                        self.finish(shard.number, transaction, answer.facts == (1,))
+                        self.finish(shard.number, transaction, answer.details == (1,))
                 for transaction, (since, others) in list(shard.outcomes.items()):
                     if self.loop.time() - since > 5 * patience:
                         for other in others:
@@ -255,7 +255,7 @@ class World:
                 shard = self.shards[shard_of(key)]
                 while shard.is_locked(key):  # noqa: ASYNC110 - the real client polls too
                     await asyncio.sleep(0.001)
-                found.append(Row(b"%d" % shard.balances[key], Version(shard.versions[key])))
+                found.append(Row(b"%d" % shard.balances[key], KeyVersion(shard.versions[key])))
                 await asyncio.sleep(self.late())
             return found
 

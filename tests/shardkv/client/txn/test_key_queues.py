@@ -11,9 +11,8 @@ from labrpc.sim.loop import run
 from shardkv.client.txn.key_queues import OVERTAKEN_MAX, KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.errors import CheckFailed, Unavailable
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.transactions import Version as checked_version
-from shardkv.types import Put, Row, Version
+from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
+from shardkv.types import KeyVersion, Put, Row
 
 
 def test_only_callers_with_overlapping_keys_wait() -> None:
@@ -113,7 +112,7 @@ class _Row(_Clerk):
 
     def __init__(self, rng: Random) -> None:
         super().__init__(rng)
-        self.row = Row(b"0", Version(1))
+        self.row = Row(b"0", KeyVersion(1))
 
     async def _work(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -128,10 +127,10 @@ class _Row(_Clerk):
     ) -> TxnResult:
         await self._work()
         (check,), (write,) = checks, writes
-        if check != checked_version(b"n", self.row.version):
+        if check != Version(b"n", self.row.version):
             raise CheckFailed(0, self.row.version)
         assert isinstance(write, Put) and isinstance(write.value, bytes)
-        self.row = Row(write.value, Version(self.row.version + 1))
+        self.row = Row(write.value, KeyVersion(self.row.version + 1))
         return TxnResult((self.row.version,), (None,))
 
 
@@ -169,12 +168,12 @@ class _Changing(_Clerk):
     """A store in which another client always writes first."""
 
     async def get_row(self, key: bytes, *, timeout: float) -> Row:
-        return Row(b"1", Version(1))
+        return Row(b"1", KeyVersion(1))
 
     async def txn(
         self, checks: tuple[TxnCheck, ...], writes: tuple[TxnWrite, ...], *, timeout: float
     ) -> TxnResult:
-        raise CheckFailed(0, Version(2))
+        raise CheckFailed(0, KeyVersion(2))
 
 
 def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:

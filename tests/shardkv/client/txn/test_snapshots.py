@@ -17,7 +17,7 @@ from shardkv.client.engine.leaders import Leaders
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.snapshots import IncompleteReason, read_in_one_frame
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
-from shardkv.types import LOCKED, Answer, Code, Row, Version
+from shardkv.types import LOCKED, Answer, Code, KeyVersion, Row
 
 G = GroupId(1)
 KEYS = (b"0", b"1")
@@ -25,7 +25,7 @@ MEMBERS = [Address("n1"), Address("n2")]
 
 
 def row(version: int) -> Row:
-    return Row(b"%d" % version, Version(version))
+    return Row(b"%d" % version, KeyVersion(version))
 
 
 class Group:

@@ -56,7 +56,7 @@ class Cluster:
         """Return the versions of a conditional and an unconditional write."""
         session, version = self.group.open(), self.group.get(b"lock").version
         writes = put(session, 1, b"lock", b"", if_version=version), put(session, 2, b"lock", b"")
-        return [answer.facts[0] for answer in self.group.entry(*writes)]
+        return [answer.details[0] for answer in self.group.entry(*writes)]
 
     def recover(self) -> None:
         self.change(Recover, self.rng.randbytes(16), MEMBER)

@@ -412,7 +412,7 @@ def test_an_older_node_delays_growth_but_no_repair():
 
 
 @pytest.mark.parametrize(
-    "facts",
+    "details",
     [
         {"avoided": True},
         {"has_disk_space": False},
@@ -423,7 +423,7 @@ def test_an_older_node_delays_growth_but_no_repair():
     ids=["avoided", "full", "down", "cordoned", "too small"],
 )
 @pytest.mark.parametrize("spares", [(), ("n7",)])
-def test_a_former_member_that_cannot_take_replicas_causes_no_group(facts, spares):
+def test_a_former_member_that_cannot_take_replicas_causes_no_group(details, spares):
     model = InstantCluster("n1 n2 n3 n4 n5 n6")
     model.settle()
     model.view()
@@ -431,7 +431,7 @@ def test_a_former_member_that_cannot_take_replicas_causes_no_group(facts, spares
     model.names += spares
     model.broken_links = {(name, spare) for name in model.names for spare in spares}
     view = model.view()
-    nodes = tuple(one._replace(**facts) if one.node == "n6" else one for one in view.nodes)
+    nodes = tuple(one._replace(**details) if one.node == "n6" else one for one in view.nodes)
 
     found = plan(replace(view, nodes=nodes), HealPolicy())
     step, reasons = found.step, found.reasons

@@ -40,7 +40,7 @@ from shardkv.protocol.verify import (
     READING,
     WAITING,
     BeginDigest,
-    DigestStarted,
+    BeginDigestReply,
     DiscardReplica,
     MarkerPosition,
     ProgressQuery,
@@ -281,7 +281,7 @@ class Replicas:
             assert admin.decode(BeginDigest, body) == BeginDigest(
                 1, UUID, (), comparison.RATE_BYTES
             )
-            answer = DigestStarted(node.begins, 1) if type(node.begins) is int else node.begins
+            answer = BeginDigestReply(node.begins, 1) if type(node.begins) is int else node.begins
         elif method == PROGRESS:
             assert admin.decode(ProgressQuery, body) == ProgressQuery(1)
             answer = node.tells[min(self.asked[to], len(node.tells) - 1)]

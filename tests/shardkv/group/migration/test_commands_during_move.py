@@ -374,9 +374,9 @@ MIGRATION_COMMANDS = {
     c.AbandonTransfer: lambda move: abandoning_another_group(),
     c.RaiseFeatureLevel: lambda move: c.RaiseFeatureLevel(NEWEST_FORMAT),
     c.Chunk: lambda move: c.Chunk(S0, NUMBER, 1, b"da", b"db", ((b"da", b"late"),)),
-    c.Install: lambda move: c.Install(S0, NUMBER, move.copy_id(S0) or 1, 999),
-    c.Freeze: lambda move: c.Freeze(S0, NUMBER, move.copy_id(S0) or 1),
-    c.RestartTransfer: lambda move: c.RestartTransfer(S0, NUMBER, move.copy_id(S0) or 1),
+    c.Install: lambda move: c.Install(S0, NUMBER, move.transfer_id(S0) or 1, 999),
+    c.Freeze: lambda move: c.Freeze(S0, NUMBER, move.transfer_id(S0) or 1),
+    c.RestartTransfer: lambda move: c.RestartTransfer(S0, NUMBER, move.transfer_id(S0) or 1),
     c.RecoverMigration: lambda move: c.RecoverMigration(S0, NUMBER - 1, NUMBER, arriving=False),
     c.Drop: lambda move: c.Drop(S0, NUMBER - 1),
 }
@@ -451,7 +451,7 @@ AFTERWARD = (
 
 
 def send_tested(move, command, scenario):
-    freeze = (c.Freeze(S0, NUMBER, move.copy_id(S0) or 1),)
+    freeze = (c.Freeze(S0, NUMBER, move.transfer_id(S0) or 1),)
     if scenario.before:
         scenario.before(move)
     match scenario.shares_entry:

@@ -124,7 +124,9 @@ def a_chunk_of_any_copy(patch: pytest.MonkeyPatch) -> None:
     stage = transitions.stage
 
     def broken(record: ShardRecord, chunk: Chunk, index: Index) -> transitions.Outcome:
-        return stage(record, chunk._replace(copy_id=record.copy_id or chunk.copy_id), index)
+        return stage(
+            record, chunk._replace(transfer_id=record.transfer_id or chunk.transfer_id), index
+        )
 
     patch.setattr(transitions, "stage", broken)
 
@@ -150,19 +152,23 @@ def a_restart_into_the_same_generation(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(transitions, "stage", broken)
 
 
-def a_restart_under_the_same_copy_id(patch: pytest.MonkeyPatch) -> None:
+def a_restart_under_the_same_transfer_id(patch: pytest.MonkeyPatch) -> None:
     restart = transitions.restart
 
     def broken(record: ShardRecord, step: RestartTransfer, index: Index) -> transitions.Outcome:
         after = restart(record, step, index)
-        return after._replace(copy_id=record.copy_id) if isinstance(after, ShardRecord) else after
+        return (
+            after._replace(transfer_id=record.transfer_id)
+            if isinstance(after, ShardRecord)
+            else after
+        )
 
     patch.setattr(transitions, "restart", broken)
 
 
 def change_rows_lost_by_a_restart(patch: pytest.MonkeyPatch) -> None:
     """Discard the old change records on a restart, but keep the transfer ID."""
-    a_restart_under_the_same_copy_id(patch)
+    a_restart_under_the_same_transfer_id(patch)
     refresh = HeldShard.refresh
 
     def broken(self: HeldShard, rows: Reader, number: ConfigNumber) -> None:

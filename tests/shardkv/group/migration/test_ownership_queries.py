@@ -57,8 +57,8 @@ class CopySource:
         self.configs = history.configs
         for config in self.configs[1:3]:
             self.group.apply(configure(config))
-        copy_id = self.group.machine.record(S0).copy_id
-        self.group.apply(Freeze(S0, N2, copy_id))
+        transfer_id = self.group.machine.record(S0).transfer_id
+        self.group.apply(Freeze(S0, N2, transfer_id))
         assert self.group.machine.record(S0).phase is Phase.LEAVING
         self.answers = answers
         self.asked: list[str] = []

@@ -21,7 +21,7 @@ from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.limits import COPIES_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, RestartTransfer
-from shardkv.types import NO_COPY, CopyId, Generation
+from shardkv.types import NO_TRANSFER, Generation, TransferId
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
@@ -34,7 +34,7 @@ class Members:
     def __init__(self) -> None:
         self.asked: list[Address] = []
         self.all_dead = False
-        self.staged = CopyId(7)
+        self.staged = TransferId(7)
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         self.asked.append(to)
@@ -85,7 +85,7 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
 @pytest.mark.parametrize(("started", "probed"), [(COPIES_MAX - 1, 8), (COPIES_MAX, COPIES_MAX)])
 def test_probes_start_no_transfers_beyond_the_limit(started: int, probed: int) -> None:
     pulls = [
-        Pull(ShardId(at), NUMBER, GroupId(2), CopyId(7) if at < started else NO_COPY, b"")
+        Pull(ShardId(at), NUMBER, GroupId(2), TransferId(7) if at < started else NO_TRANSFER, b"")
         for at in range(8)
     ]
     source, shards = _UnresponsiveGroup(Random(1)), []
@@ -119,18 +119,18 @@ def test_one_dead_destination_member_does_not_restart_a_transfer() -> None:
 
     async def main() -> None:
         moving = ShardRecord(
-            Phase.MOVING, NUMBER, ConfigNumber(1), Generation(9), GroupId(2), CopyId(7)
+            Phase.MOVING, NUMBER, ConfigNumber(1), Generation(9), GroupId(2), TransferId(7)
         )
         members = Members()
         asks = driver(members, [moving], leads=False)
-        freeze = Freeze(ShardId(0), NUMBER, CopyId(7))
+        freeze = Freeze(ShardId(0), NUMBER, TransferId(7))
 
         assert isinstance(await asks._freeze_or_restart(freeze), Freeze)
         asks._peers._leaders[GroupId(2)] = DEAD
         assert isinstance(await asks._freeze_or_restart(freeze), Freeze)
-        members.staged = CopyId(0)  # the destination transfers other shards first
+        members.staged = TransferId(0)  # the destination transfers other shards first
         assert isinstance(await asks._freeze_or_restart(freeze), RestartTransfer)
-        members.staged, members.all_dead = CopyId(7), True
+        members.staged, members.all_dead = TransferId(7), True
         assert isinstance(await asks._freeze_or_restart(freeze), RestartTransfer)
 
     run(main())

@@ -314,7 +314,7 @@ def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
 
 
 async def session_of(world: AuthorizedCluster, one: User, shard: int) -> Any:
-    return (await world.ask(one, OpenSession(shard))).facts[0]
+    return (await world.ask(one, OpenSession(shard))).details[0]
 
 
 def shards_apart(world: AuthorizedCluster) -> tuple[int, int]:

@@ -26,7 +26,7 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Answer, Code, Version
+from shardkv.types import Answer, Code, KeyVersion
 
 G, S = GroupId(1), ShardId(3)
 
@@ -43,9 +43,9 @@ def test_feed_request_and_reply_round_trip() -> None:
         ShardChanges((ShardId(5),), Answer(Code.WRONG_GROUP, (9, 2))),
     )
     rows = (
-        ListEntry(b"a", Version(3), b"v"),
-        ListEntry(b"b", Version(0)),
-        ListEntry(b"c", Version(4)),
+        ListEntry(b"a", KeyVersion(3), b"v"),
+        ListEntry(b"b", KeyVersion(0)),
+        ListEntry(b"c", KeyVersion(4)),
     )
     reply = ChangeFeedReply(Status.ANSWERED, 7, "n1:7400", 1000, parts, rows)
     assert decode_feed_reply(encode_feed_reply(reply)) == reply

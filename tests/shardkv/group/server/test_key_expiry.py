@@ -16,7 +16,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.types import Answer, Code, SessionId, Version
+from shardkv.types import Answer, Code, KeyVersion, SessionId
 from tests.support.stores import S0, S1, Group, configures, delete, ok, put, row
 
 
@@ -43,7 +43,7 @@ def write(session: int, seq: int, key: bytes, value: bytes, ttl: int | None) -> 
 def expire(group: Group, time: int, *keys: bytes, most: int = 256) -> int:
     answer = group.apply(ExpireKeys(S0, time, 0, most, keys))
     assert answer.code is Code.OK
-    return answer.facts[0]
+    return answer.details[0]
 
 
 def test_expire_command_deletes_a_key_once_it_is_due() -> None:
@@ -86,7 +86,7 @@ def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
         group.apply(at(0, write(session, seq, key, b"v", 1_000)))
     group.apply(put(session, 4, b"b", b"of somebody else"))
     renewal = RenewTtls(
-        S0, tuple((key, Version(at + 1)) for at, key in enumerate((b"a", b"b", b"z")))
+        S0, tuple((key, KeyVersion(at + 1)) for at, key in enumerate((b"a", b"b", b"z")))
     )
 
     assert group.apply(at(900, renewal)) == ok(1, 2)
@@ -98,7 +98,7 @@ def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
 def new_life(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> RenewTtls:
     return RenewTtls(
         S0,
-        tuple((key, Version(version)) for key, version, _ in keys),
+        tuple((key, KeyVersion(version)) for key, version, _ in keys),
         tuple(ttl for _, _, ttl in keys),
         SessionId(session),
         seq,
@@ -148,7 +148,7 @@ def test_rejected_transaction_sets_no_ttl() -> None:
     parts = (
         Participant(S1, (), (BatchWrite(Op.PUT, b"k", b"v", None, 1_000),)),
         Participant(
-            S0, (), (Addition(b"n", 1, None, 1_000), BatchWrite(Op.PUT, b"x", b"", Version(7)))
+            S0, (), (Addition(b"n", 1, None, 1_000), BatchWrite(Op.PUT, b"x", b"", KeyVersion(7)))
         ),
     )
     refused = group.apply(at(0, Commit(S1, group.open(S1), 1, 1, parts), S0, S1))
@@ -185,14 +185,14 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     target.apply(rows.chunk)
     source.apply(at(7_500, write(session, 2, b"new", b"v", 1_000)))
     assert expire(source, 8_000) == 1
-    source.apply(Freeze(S0, rows.chunk.number, rows.chunk.copy_id))
+    source.apply(Freeze(S0, rows.chunk.number, rows.chunk.transfer_id))
 
     assert source.apply(ExpireKeys(S0, 9_000, 0, 256)).code is Code.WRONG_GROUP
     assert source.apply(at(9_000, write(session, 3, b"late", b"v", 1_000))).code is Code.WRONG_GROUP
-    last = source.pulled(S0, 2, rows.chunk.next_cursor, copy_id=rows.chunk.copy_id)
+    last = source.pulled(S0, 2, rows.chunk.next_cursor, transfer_id=rows.chunk.transfer_id)
     assert last.chunk is not None and last.end is not None
     target.machine.clocks_loaded.clear()
-    target.entry(last.chunk, Install(S0, rows.chunk.number, rows.chunk.copy_id, last.end))
+    target.entry(last.chunk, Install(S0, rows.chunk.number, rows.chunk.transfer_id, last.end))
 
     assert list(target.machine.clocks_loaded) == [S0], (
         "the shard's clock must resume from the time in the log"
@@ -210,7 +210,7 @@ def test_ttl_commands_are_rejected_below_their_feature_level() -> None:
 
     assert group.apply(at(0, write(session, 1, b"k", b"v", 1_000))) == early
     assert group.apply(ExpireKeys(S0, 0, 0, 1)) == early
-    assert group.apply(RenewTtls(S0, ((b"k", Version(1)),))) == early
+    assert group.apply(RenewTtls(S0, ((b"k", KeyVersion(1)),))) == early
     assert not [key for key in group.copy(S0) if key[:1] in (b"e", b"l", b"x")]
 
 

@@ -25,7 +25,7 @@ from shardkv.protocol.lists import (
     ListEntry,
     ShardPage,
 )
-from shardkv.types import Version
+from shardkv.types import KeyVersion
 from tests.support.listing_replies import list_reply
 from tests.support.stores import A, Group, configures, put
 
@@ -42,7 +42,7 @@ class Store:
         self.shards: dict[bytes, int] = {}
         for number, key in enumerate(sorted(keys), 1):
             value = rng.randbytes(rng.randrange(1, value_bytes))
-            self.all.append(ListEntry(key, Version(number), value))
+            self.all.append(ListEntry(key, KeyVersion(number), value))
             row = encode_row(number, value)
             shard = self.shards[key] = rng.randrange(SHARDS)
             self.disk.write([(b"%c" % shard + key, row)])
@@ -251,7 +251,7 @@ def test_page_is_the_longest_run_of_smallest_rows_that_fits(seed: int) -> None:
     for key in sorted(keys(rng, 300)):
         (shard,) = rng.choices(range(SHARDS), weights)
         value = bytes(rng.choice([0, 5, 5, 5, 900]))
-        store.all.append(ListEntry(key, Version(7), value))
+        store.all.append(ListEntry(key, KeyVersion(7), value))
         store.shards[key] = shard
         store.disk.write([(b"%c" % shard + key, encode_row(7, value))])
     rows_max, bytes_max = rng.choice([1, 9, 120, 300, 400]), rng.choice([2000, 20_000, MANY])

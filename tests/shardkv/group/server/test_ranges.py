@@ -20,7 +20,7 @@ from shardkv.protocol.ranges import (
     decode_count_reply,
     encode_count_reply,
 )
-from shardkv.types import LOCKED, Version
+from shardkv.types import LOCKED, KeyVersion
 from tests.support.stores import S0, A, Group, configures, put
 
 
@@ -117,7 +117,7 @@ def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> Non
 
 @pytest.mark.parametrize(("more", "rows"), [(True, 0), (False, 1)])
 def test_a_count_has_a_cursor_exactly_if_a_shard_is_unfinished(more: bool, rows: int) -> None:
-    cursor = (ListEntry(b"a", Version(1)),) * rows
+    cursor = (ListEntry(b"a", KeyVersion(1)),) * rows
     page = ListReply(Status.ANSWERED, 1, 1, (ShardPage(3, more),), cursor)
     with pytest.raises(BadFrame, match="one cursor"):
         decode_count_reply(encode_count_reply(CountReply(page, 1)))

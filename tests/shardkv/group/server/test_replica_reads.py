@@ -41,7 +41,7 @@ from shardkv.protocol.reads import (
     encode_read,
     encode_read_reply,
 )
-from shardkv.types import ABSENT, Answer, Code, Row, Version
+from shardkv.types import ABSENT, Answer, Code, KeyVersion, Row
 
 G, S = GroupId(1), ShardId(3)
 
@@ -57,7 +57,7 @@ def test_read_request_and_reply_round_trip() -> None:
     assert decode_read(encode_read(frame)) == frame
 
     results = (
-        ServedRow(Row(b"v", Version(3)), 4),
+        ServedRow(Row(b"v", KeyVersion(3)), 4),
         ServedRow(ABSENT, 4),
         Answer(Code.WRONG_GROUP, (9,)),
         ReadRejection(ReadFailureReason.TOO_OLD, 2500),
@@ -72,7 +72,7 @@ def test_list_request_and_reply_round_trip() -> None:
     frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
     assert decode_list(encode_list(frame)) == frame
 
-    rows = (ListEntry(b"k", Version(3), b"v"), ListEntry(b"l", Version(1)))
+    rows = (ListEntry(b"k", KeyVersion(3), b"v"), ListEntry(b"l", KeyVersion(1)))
     parts = (
         ShardPage(4, True),
         ReadRejection(ReadFailureReason.BEHIND, 5),
@@ -251,7 +251,7 @@ def test_session_read_ahead_of_the_replica_waits_for_a_barrier() -> None:
 
 def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
     """The first value always fits."""
-    large = Row(bytes(VALUE_BYTES_MAX), Version(1))
+    large = Row(bytes(VALUE_BYTES_MAX), KeyVersion(1))
 
     class Large(FakeServer):
         routing = staticmethod(lambda key: S)
@@ -285,7 +285,7 @@ def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
             """Ignore the hint, because the configuration is current."""
 
         def get(self, rows: object, shard: ShardId, key: bytes) -> Row:
-            return Row(b"in", Version(1)) if not self.incoming else ABSENT
+            return Row(b"in", KeyVersion(1)) if not self.incoming else ABSENT
 
     async def main() -> None:
         server = Arriving()
@@ -295,7 +295,7 @@ def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
         asyncio.get_running_loop().call_later(0.05, server.incoming.release, S)  # type: ignore[attr-defined]
         frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NO_MARK),))
         reply = await ReplicaReads(server).serve(frame)  # type: ignore[arg-type]
-        assert reply.results == (ServedRow(Row(b"in", Version(1)), 4),)
+        assert reply.results == (ServedRow(Row(b"in", KeyVersion(1)), 4),)
 
     run(main())
 

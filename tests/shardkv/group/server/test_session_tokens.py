@@ -69,7 +69,7 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
         config = replace(config, groups={**config.groups, A: GroupInfo(NEW, ())})
         assert group.apply(configure(config)) == DONE
         record = group.machine.record(S0)
-        assert group.apply(Freeze(S0, record.number, record.copy_id)) == DONE
+        assert group.apply(Freeze(S0, record.number, record.transfer_id)) == DONE
         assert group.apply(Drop(S0, record.number)) == DONE
         replica.applied = Index(group.index)
         confirmed.set_result(None)

@@ -26,7 +26,7 @@ from shardkv.limits import (
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import NO_COPY, CopyId
+from shardkv.types import NO_TRANSFER, TransferId
 from tests.support.stores import S0, S1, A, B, Group, configures, put
 
 T = TypeVar("T")
@@ -91,8 +91,8 @@ class Source:
     async def pull(
         self, cursor: bytes, *, freeze: bool = True, number: int = 2, older: bool = False
     ) -> PullReply:
-        copy_id = CopyId(self.group.machine.record(S0).copy_id - older)
-        request = PullRequest(A, S0, ConfigNumber(number), copy_id, cursor, 10_000, freeze)
+        transfer_id = TransferId(self.group.machine.record(S0).transfer_id - older)
+        request = PullRequest(A, S0, ConfigNumber(number), transfer_id, cursor, 10_000, freeze)
         return await self.giver.pull(request)
 
 
@@ -287,8 +287,8 @@ def test_writer_delay_is_proportional_to_bytes_and_capped() -> None:
 
 def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
     async def scenario(source: Source) -> None:
-        copy_id = source.group.machine.record(S0).copy_id
-        source.giver._progress_of(S0, copy_id).throttle_level = 3
+        transfer_id = source.group.machine.record(S0).transfer_id
+        source.giver._progress_of(S0, transfer_id).throttle_level = 3
 
         assert source.giver.delay([(S1, 10**6)]) == 0.0
         assert source.giver.delay([(S1, 10**6), (S0, 10**6)]) == HOLD_SECONDS
@@ -348,9 +348,9 @@ def test_end_all_releases_all_waiting_requests() -> None:
 def test_progress_meter_reports_transfer_phase_and_rate() -> None:
     async def scenario(source: Source) -> None:
         source.write(range(2, 6))
-        copy_id = source.group.machine.record(S0).copy_id
-        meter = ProgressMeter(copy_id, now=10.0)
-        assert ProgressMeter(NO_COPY, 0.0).progress(b"", 1.0) == Progress("waiting")
+        transfer_id = source.group.machine.record(S0).transfer_id
+        meter = ProgressMeter(transfer_id, now=10.0)
+        assert ProgressMeter(NO_TRANSFER, 0.0).progress(b"", 1.0) == Progress("waiting")
 
         rows = await source.pull(b"", freeze=False)
         assert rows.chunk is not None

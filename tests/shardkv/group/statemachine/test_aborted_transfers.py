@@ -39,7 +39,7 @@ class Move:
     def copy(self, chunks: int | None, past: list[tuple[Group, Command]]) -> int:
         """Stage `chunks` chunks or, if None, stage all and install. Return the number staged."""
         cursor, copied = b"", 0
-        copy_id = self.source.machine.record(S0).copy_id
+        transfer_id = self.source.machine.record(S0).transfer_id
         while chunks is None or copied < chunks:
             pulled = self.source.pulled(S0, NUMBER, cursor, bytes_max=CHUNK_BYTES)
             if pulled.chunk is not None:
@@ -47,9 +47,9 @@ class Move:
                 cursor = pulled.chunk.next_cursor
                 copied += 1
             elif pulled.end is None:
-                self.do(self.source, Freeze(S0, NUMBER, copy_id))
+                self.do(self.source, Freeze(S0, NUMBER, transfer_id))
             else:
-                self.do(self.target, Install(S0, NUMBER, copy_id, pulled.end))
+                self.do(self.target, Install(S0, NUMBER, transfer_id, pulled.end))
                 return copied
             for group, command in past:
                 group.apply(command)
@@ -63,7 +63,7 @@ def test_stale_transfer_steps_do_not_disturb_a_newer_transfer(given_up: int) -> 
         for _ in range(given_up):
             move.copy(4, [])
             move.do(
-                move.source, RestartTransfer(S0, NUMBER, move.source.machine.record(S0).copy_id)
+                move.source, RestartTransfer(S0, NUMBER, move.source.machine.record(S0).transfer_id)
             )
 
     chunks = alone.copy(None, [])

@@ -26,7 +26,7 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.types import ABSENT, DONE, Answer, Code, Generation, SessionId, Version
+from shardkv.types import ABSENT, DONE, Answer, Code, Generation, KeyVersion, SessionId
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, S3, A, B, Group, configures, delete, ok, put, row, served
 
@@ -39,7 +39,7 @@ def group() -> Group:
 
 
 def write(op: Op, key: bytes, value: bytes = b"", if_version: int | None = None) -> BatchWrite:
-    return BatchWrite(op, key, value, None if if_version is None else Version(if_version))
+    return BatchWrite(op, key, value, None if if_version is None else KeyVersion(if_version))
 
 
 def batch(
@@ -281,16 +281,16 @@ def test_batches_stay_atomic_and_deduplicated_across_migration() -> None:
     assert here.apply(early) == ok(1, 2)
     for group in (here, there):
         group.apply(second)
-    copy_id = here.machine.record(S0).copy_id
+    transfer_id = here.machine.record(S0).transfer_id
 
     there.apply(here.pull(S0, 2))
     assert here.apply(amid) == ok(2, 0)
-    here.apply(Freeze(S0, ConfigNumber(2), copy_id))
+    here.apply(Freeze(S0, ConfigNumber(2), transfer_id))
     assert here.apply(late) == Answer(Code.WRONG_GROUP, (2,))
     while (pulled := here.pulled(S0, 2, there.machine.record(S0).cursor)).chunk is not None:
         there.apply(pulled.chunk)
     assert pulled.end is not None
-    assert there.apply(Install(S0, ConfigNumber(2), copy_id, pulled.end)) == DONE
+    assert there.apply(Install(S0, ConfigNumber(2), transfer_id, pulled.end)) == DONE
 
     assert there.copy(S0) == here.copy(S0)
     assert there.apply(amid) == ok(2, 0)

@@ -254,9 +254,9 @@ def test_idempotency_keys_migrate_with_their_shard() -> None:
 
 def _move(source: Group, target: Group) -> None:
     """Finish a migration: transfer the rows and later changes, freeze, and install."""
-    number, copy_id = ConfigNumber(2), source.machine.record(S0).copy_id
+    number, transfer_id = ConfigNumber(2), source.machine.record(S0).transfer_id
     cursor = b""
-    assert source.apply(Freeze(S0, number, copy_id)) == DONE
+    assert source.apply(Freeze(S0, number, transfer_id)) == DONE
     while True:
         pulled = source.pulled(S0, 2, cursor)
         if pulled.chunk is None:
@@ -264,7 +264,7 @@ def _move(source: Group, target: Group) -> None:
         assert target.apply(pulled.chunk) == DONE
         cursor = pulled.chunk.next_cursor
     assert pulled.end is not None
-    assert target.apply(Install(S0, number, copy_id, pulled.end)) == DONE
+    assert target.apply(Install(S0, number, transfer_id, pulled.end)) == DONE
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import DONE, Answer, Code, CopyId, Generation, SessionId
+from shardkv.types import DONE, Answer, Code, Generation, SessionId, TransferId
 from tests.support.stores import S0, A, B, Group, append, configures, delete, ok, put, row
 
 N1, N2 = ConfigNumber(1), ConfigNumber(2)
@@ -53,8 +53,8 @@ class Pair:
         self.catch_up()
 
     @property
-    def copy_id(self) -> CopyId:
-        return self.a.machine.record(S0).copy_id
+    def transfer_id(self) -> TransferId:
+        return self.a.machine.record(S0).transfer_id
 
     def write(self, *commands: Command) -> list[Answer]:
         """Apply an entry on A. The lagging replica does not see it yet."""
@@ -74,7 +74,7 @@ class Pair:
         return chunk.next_cursor
 
     def freeze(self) -> Answer:
-        return self.write(Freeze(S0, N2, self.copy_id))[0]
+        return self.write(Freeze(S0, N2, self.transfer_id))[0]
 
     def install(self, cursor: bytes) -> Answer:
         """Stage the last chunk, if any, and install the shard."""
@@ -82,7 +82,7 @@ class Pair:
         assert pulled.end is not None
         if pulled.chunk is not None:
             assert self.b.apply(pulled.chunk) == DONE
-        return self.b.apply(Install(S0, N2, self.copy_id, pulled.end))
+        return self.b.apply(Install(S0, N2, self.transfer_id, pulled.end))
 
     def check_equal(self) -> None:
         """Check that source and destination hold the same shard (S3, S4)."""
@@ -229,8 +229,8 @@ def test_replica_behind_the_transfer_rejects_pulls(pair: Pair) -> None:
     behind.apply(FIRST)
 
     assert behind.pull_result(S0, N2) == TRANSFER_MISMATCH
-    later = CopyId(pair.copy_id + 1)
-    assert pair.a.pull_result(S0, N2, b"", copy_id=later) == TRANSFER_MISMATCH
+    later = TransferId(pair.transfer_id + 1)
+    assert pair.a.pull_result(S0, N2, b"", transfer_id=later) == TRANSFER_MISMATCH
 
 
 def test_changes_are_coalesced_and_sent_in_bounded_chunks(
@@ -304,7 +304,7 @@ def test_only_a_frozen_shard_reports_its_end_and_rejects_writes(pair: Pair) -> N
     assert pair.a.pulled(S0, 2, cursor).end is None
 
     answers = pair.write(
-        put(1, 5, b"a", b"in time"), Freeze(S0, N2, pair.copy_id), put(1, 6, b"a", b"late")
+        put(1, 5, b"a", b"in time"), Freeze(S0, N2, pair.transfer_id), put(1, 6, b"a", b"late")
     )
 
     assert answers == [ok(5), DONE, Answer(Code.WRONG_GROUP, (2,))]
@@ -327,7 +327,7 @@ def test_install_is_rejected_until_all_changes_are_staged(pair: Pair, end: int) 
     cursor = pair.stage(pair.stage())
     pair.freeze()
 
-    assert pair.b.apply(Install(S0, N2, pair.copy_id, end)) == TRANSFER_MISMATCH
+    assert pair.b.apply(Install(S0, N2, pair.transfer_id, end)) == TRANSFER_MISMATCH
 
     assert pair.b.machine.record(S0).phase is Phase.ARRIVING
     assert cursor == changes_cursor(3)
@@ -339,10 +339,10 @@ def test_freeze_must_match_the_transfer_id_and_config_number(pair: Pair) -> None
     """S7."""
     before = dict(pair.a.rows.map)
 
-    assert pair.a.apply(Freeze(S0, N2, CopyId(pair.copy_id + 1))) == TRANSFER_MISMATCH
-    assert pair.a.apply(Freeze(S0, ConfigNumber(3), pair.copy_id)) == TRANSFER_MISMATCH
-    assert pair.a.apply(Freeze(S0, N1, pair.copy_id)) == Answer(Code.STALE_CONFIG, (2,))
-    assert pair.b.apply(Freeze(S0, N2, pair.copy_id)) == TRANSFER_MISMATCH
+    assert pair.a.apply(Freeze(S0, N2, TransferId(pair.transfer_id + 1))) == TRANSFER_MISMATCH
+    assert pair.a.apply(Freeze(S0, ConfigNumber(3), pair.transfer_id)) == TRANSFER_MISMATCH
+    assert pair.a.apply(Freeze(S0, N1, pair.transfer_id)) == Answer(Code.STALE_CONFIG, (2,))
+    assert pair.b.apply(Freeze(S0, N2, pair.transfer_id)) == TRANSFER_MISMATCH
 
     assert pair.a.rows.map == before
 
@@ -370,16 +370,16 @@ def test_change_records_are_garbage_collected_after_drop(pair: Pair) -> None:
 def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
     """Safeguard H02: a row that is in the first transfer but not the second must not remain."""
     cursor = pair.stage()
-    first_id, generation = pair.copy_id, pair.b.machine.record(S0).generation
+    first_id, generation = pair.transfer_id, pair.b.machine.record(S0).generation
     late = pair.a.pull(S0, 2)
     pair.write(delete(1, 4, b"a"))
 
     assert pair.write(RestartTransfer(S0, N2, first_id)) == [DONE]
 
-    assert pair.copy_id > first_id and pair.a.machine.change_count(S0) == 0
-    again = pair.a.pull_result(S0, N2, cursor, copy_id=first_id)
+    assert pair.transfer_id > first_id and pair.a.machine.change_count(S0) == 0
+    again = pair.a.pull_result(S0, N2, cursor, transfer_id=first_id)
     assert isinstance(again, chunks.PullResult) and again.chunk is not None
-    assert (again.chunk.copy_id, again.chunk.cursor) == (pair.copy_id, b"")
+    assert (again.chunk.transfer_id, again.chunk.cursor) == (pair.transfer_id, b"")
     assert pair.b.apply(again.chunk) == DONE
     assert pair.b.machine.record(S0).generation > generation
     assert pair.b.apply(late) == TRANSFER_MISMATCH
@@ -396,21 +396,21 @@ def test_restarted_transfer_discards_previously_staged_rows(pair: Pair) -> None:
 
 def test_transfer_can_restart_any_number_of_times_until_frozen(pair: Pair) -> None:
     for _ in range(RESTARTS_MAX + 2):
-        assert pair.write(RestartTransfer(S0, N2, pair.copy_id)) == [DONE]
+        assert pair.write(RestartTransfer(S0, N2, pair.transfer_id)) == [DONE]
     before = pair.a.machine.record(S0)
 
     assert before.restarts == RESTARTS_MAX, "the count is capped and only throttles writers"
-    assert pair.write(Freeze(S0, N2, CopyId(before.copy_id - 1))) == [TRANSFER_MISMATCH]
+    assert pair.write(Freeze(S0, N2, TransferId(before.transfer_id - 1))) == [TRANSFER_MISMATCH]
     assert pair.freeze() == DONE
-    assert pair.write(RestartTransfer(S0, N2, pair.copy_id)) == [TRANSFER_MISMATCH], (
+    assert pair.write(RestartTransfer(S0, N2, pair.transfer_id)) == [TRANSFER_MISMATCH], (
         "a freeze is permanent"
     )
 
 
 def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
     """Safeguard H03."""
-    first = pair.copy_id
-    index = CopyId(pair.a.index + 1)
+    first = pair.transfer_id
+    index = TransferId(pair.a.index + 1)
 
     assert pair.write(RestartTransfer(S0, N2, first), RestartTransfer(S0, N2, index)) == [
         DONE,
@@ -418,7 +418,9 @@ def test_one_entry_never_reuses_a_transfer_id_or_generation(pair: Pair) -> None:
     ]
 
     chunk = pair.a.pull(S0, 2)
-    newer, newest = (chunk._replace(copy_id=CopyId(chunk.copy_id + more)) for more in (1, 2))
+    newer, newest = (
+        chunk._replace(transfer_id=TransferId(chunk.transfer_id + more)) for more in (1, 2)
+    )
     pair.b.apply(chunk)
     assert pair.b.entry(newer, newest) == [DONE, TRANSFER_MISMATCH]
     assert pair.b.machine.record(S0).generation == Generation(pair.b.index)
@@ -441,7 +443,7 @@ def test_write_during_transfer_is_deduplicated_at_the_destination(pair: Pair) ->
 def test_chunk_carries_shard_config_transfer_id_and_cursors(pair: Pair) -> None:
     chunk = pair.a.pull(S0, 2, bytes_max=1)
 
-    assert chunk == Chunk(S0, N2, pair.copy_id, b"", b"db", ((b"da", pair.a.copy(S0)[b"da"]),))
+    assert chunk == Chunk(S0, N2, pair.transfer_id, b"", b"db", ((b"da", pair.a.copy(S0)[b"da"]),))
 
 
 def test_restarted_transfers_share_one_memory_budget() -> None:
@@ -457,6 +459,6 @@ def test_restarted_transfers_share_one_memory_budget() -> None:
     assert 0 < may_take() <= LATEST_BYTES_MAX
     for number in range(4):
         shard = ShardId(number)
-        copy_id = group.machine.record(shard).copy_id
-        assert group.apply(RestartTransfer(shard, N2, copy_id)) == DONE
+        transfer_id = group.machine.record(shard).transfer_id
+        assert group.apply(RestartTransfer(shard, N2, transfer_id)) == DONE
     assert 0 < may_take() <= LATEST_BYTES_MAX

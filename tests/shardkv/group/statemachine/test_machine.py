@@ -21,7 +21,7 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.types import ABSENT, Answer, Code, CopyId, SessionId
+from shardkv.types import ABSENT, Answer, Code, SessionId, TransferId
 from tests.support.stores import (
     S0,
     S1,
@@ -374,8 +374,8 @@ NO_SHARD = ShardId(4)
         msgpack.packb([1, 9, 1]),
         put(1, 1, b"k", b"v", shard=NO_SHARD),
         OpenSession(NO_SHARD),
-        Install(NO_SHARD, ConfigNumber(1), CopyId(1), 0),
-        Freeze(NO_SHARD, ConfigNumber(1), CopyId(1)),
+        Install(NO_SHARD, ConfigNumber(1), TransferId(1), 0),
+        Freeze(NO_SHARD, ConfigNumber(1), TransferId(1)),
         Drop(NO_SHARD, ConfigNumber(1)),
         Mutation(Op.PUT, S0, SessionId(1), 1, 1, b""),
         put(1, 1, b"k", b"v" * (MIB + 1)),

@@ -30,7 +30,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.types import ABSENT, DONE, NO_COPY, Answer, Code, SessionId, Version
+from shardkv.types import ABSENT, DONE, NO_TRANSFER, Answer, Code, KeyVersion, SessionId
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,
@@ -116,7 +116,7 @@ def on_its_way(frozen: bool) -> tuple[Group, History]:
     record = group.machine.record(S0)
     assert record.phase is Phase.MOVING
     if frozen:
-        group.apply(Freeze(S0, record.number, record.copy_id))
+        group.apply(Freeze(S0, record.number, record.transfer_id))
     return group, history
 
 
@@ -244,12 +244,12 @@ def test_next_owner_of_a_reset_shard_waits_for_the_same_config() -> None:
         for each in (source, group):
             assert each.apply(configure(config)).code is Code.OK
             each.apply(abandoned(last, arriving=True))
-    copy_id = source.machine.record(shard).copy_id
-    source.apply(Freeze(shard, N3, copy_id))
+    transfer_id = source.machine.record(shard).transfer_id
+    source.apply(Freeze(shard, N3, transfer_id))
     while (pulled := source.pulled(shard, 3, group.machine.record(shard).cursor)).chunk is not None:
         assert group.apply(pulled.chunk) == DONE
     assert pulled.end is not None
-    assert group.apply(Install(shard, N3, copy_id, pulled.end)) == DONE
+    assert group.apply(Install(shard, N3, transfer_id, pulled.end)) == DONE
 
     assert group.machine.record(shard).phase is Phase.SERVING
     assert group.machine.check_ownership(shard) == Answer(Code.WRONG_GROUP, (3,))
@@ -356,7 +356,7 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
 
     behind = Answer(Code.TRANSFER_MISMATCH)
     assert survivor.pull_result(S0, N2, b"") == behind, "no pull before the transfer is renewed"
-    frozen_too = Freeze(S0, N2, to.machine.record(S0).copy_id)
+    frozen_too = Freeze(S0, N2, to.machine.record(S0).transfer_id)
     assert survivor.apply(frozen_too) == DONE
     assert survivor.pull_result(S0, N2, cursor) == behind, "not even if the shard is frozen"
     step = RecoverMigration(S0, N2, ConfigNumber(3), arriving=False)
@@ -371,10 +371,10 @@ def test_transfer_from_a_recovered_group_restarts_from_the_survivor() -> None:
 
     assert record.phase is Phase.LEAVING
     assert survivor.apply(append(1, 2, b"k", b"x")).code is Code.WRONG_GROUP
-    pulled = survivor.pull_result(S0, N2, cursor, copy_id=to.machine.record(S0).copy_id)
+    pulled = survivor.pull_result(S0, N2, cursor, transfer_id=to.machine.record(S0).transfer_id)
     assert isinstance(pulled, PullResult) and pulled.chunk is not None and not pulled.chunk.cursor
     assert to.apply(pulled.chunk) == DONE
-    assert to.apply(Install(S0, N2, record.copy_id, 0)) == DONE
+    assert to.apply(Install(S0, N2, record.transfer_id, 0)) == DONE
     assert to.copy(S0) == survivor.copy(S0)
     assert to.get(b"k") == Answer(Code.WRONG_GROUP, (2,)), (
         "not served before the recovery's configuration"
@@ -397,14 +397,14 @@ def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
     to = target(history)
     for group in (survivor, to):
         group.apply(RaiseFeatureLevel(3))
-    ends = RenewTtls(S0, ((b"k", Version(1)),), (1_000,), SessionId(1), 2, 1)
+    ends = RenewTtls(S0, ((b"k", KeyVersion(1)),), (1_000,), SessionId(1), 2, 1)
     assert survivor.apply(WithShardTimes(((S0, 5),), 0, encode(ends))) == ok()
     assert survivor.apply(RecoverMigration(S0, N2, N3, arriving=False)) == DONE
-    copy_id = survivor.machine.record(S0).copy_id
+    transfer_id = survivor.machine.record(S0).transfer_id
     while (pulled := survivor.pulled(S0, 2, to.machine.record(S0).cursor)).chunk is not None:
         assert to.apply(pulled.chunk) == DONE
     assert pulled.end is not None
-    assert to.apply(Install(S0, N2, copy_id, pulled.end)) == DONE
+    assert to.apply(Install(S0, N2, transfer_id, pulled.end)) == DONE
     assert to.machine.ttl_table(S0) is None
     assert not to.machine.clocks_loaded
     to.restart()
@@ -441,13 +441,13 @@ def test_recovered_leaving_group_does_not_serve_unfrozen_shards() -> None:
 def test_transfer_ids_increase_across_recoveries() -> None:
     survivor, _, _ = forgotten()
     survivor.apply(RecoverMigration(S0, N2, ConfigNumber(5), arriving=False))
-    first = survivor.machine.record(S0).copy_id
+    first = survivor.machine.record(S0).transfer_id
 
     again, _, _ = forgotten()
     again.index += 7
     again.apply(RecoverMigration(S0, N2, ConfigNumber(6), arriving=False))
 
-    assert again.machine.record(S0).copy_id > first > 2**40
+    assert again.machine.record(S0).transfer_id > first > 2**40
 
 
 def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
@@ -462,10 +462,10 @@ def test_shard_whose_install_was_lost_in_recovery_restarts_empty() -> None:
     step = RecoverMigration(shard, N2, N3, arriving=True)
     group.machine.set_uuid(NEW)
     pull = due_steps(N2, group.machine.migrating, group.machine.change_count, recovered=N3)
-    assert pull == (Pull(shard, N2, B, NO_COPY, b""),)
+    assert pull == (Pull(shard, N2, B, NO_TRANSFER, b""),)
     record = source.machine.record(shard)
     assert isinstance(source.pull_result(shard, N2, b""), PullResult)
-    source.apply(Freeze(shard, N2, record.copy_id))
+    source.apply(Freeze(shard, N2, record.transfer_id))
     assert isinstance(source.pull_result(shard, N2, b""), PullResult)
     source.apply(Drop(shard, N2))
     assert source.pull_result(shard, N2, b"") == Answer(Code.STALE_CONFIG, (N2,))
@@ -506,7 +506,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     survivor, _, history = forgotten()
     to = target(history)
     survivor.apply(RecoverMigration(S0, N2, ConfigNumber(4), arriving=False))
-    copy = survivor.machine.record(S0).copy_id
+    copy = survivor.machine.record(S0).transfer_id
     pulled = survivor.pull_result(S0, N2, b"")
     assert isinstance(pulled, PullResult) and pulled.chunk is not None
     to.apply(pulled.chunk)
@@ -515,7 +515,7 @@ def test_versions_increase_if_a_shard_returns_during_recovery() -> None:
     assert to.apply(put(1, 2, b"k", b"w")) == Answer(Code.WRONG_GROUP, (2,))
     for group in (to, survivor):
         group.apply(configure(history.then(A, A, B, B) if group is to else history.configs[-1]))
-    copy = to.machine.record(S0).copy_id
+    copy = to.machine.record(S0).transfer_id
     to.apply(Freeze(S0, N3, copy))
     pulled = to.pull_result(S0, N3, b"")
     assert isinstance(pulled, PullResult) and pulled.chunk is not None
@@ -551,7 +551,7 @@ def test_restored_group_reuses_no_session_id_or_version() -> None:
         assert group.open(shard) > SESSIONS_SKIPPED
     assert group.apply(put(session + 1, 1, b"k", b"x")).code is Code.SESSION_EXPIRED
     first = group.apply(put(session, 2, b"k", b"w", if_version=1))
-    begins = first.facts[0] - 1
+    begins = first.details[0] - 1
     assert (
         of_today.number * CONFIG_SPAN + EPOCH_SIZE
         <= begins
@@ -578,6 +578,6 @@ def test_two_restores_start_from_different_versions() -> None:
         rewrite_group(overlay, replace(of_today, groups=groups))
         restored.rows.write([*group.rows.range(b"", b"\xff" * 9), *overlay.writes()])
         restored.machine.reload(restored.rows)
-        begins.append(restored.apply(put(session, 1, b"k", b"v")).facts[0])
+        begins.append(restored.apply(put(session, 1, b"k", b"v")).details[0])
 
     assert abs(begins[0] - begins[1]) > 1000

@@ -53,7 +53,7 @@ def step(session: SessionId, seq: int, start: bytes = b"", keys_max: int = 9) ->
 def result(group: Group, command: DeleteRange) -> StepResult:
     answer = group.apply(command)
     assert answer.code is Code.OK, answer
-    return decode_step(answer.facts)
+    return decode_step(answer.details)
 
 
 def left(group: Group) -> list[bytes]:
@@ -141,8 +141,8 @@ def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -
     group.apply(RaiseFeatureLevel(DEFERRING_FORMAT))
 
     for _ in range(2):
-        facts = group.apply(command).facts
-        assert (decode_step(facts), is_deferred_step(facts)) == ((2, b"k4"), True)
+        details = group.apply(command).details
+        assert (decode_step(details), is_deferred_step(details)) == ((2, b"k4"), True)
         group.restart()
     assert group.get(b"k4") != ABSENT
 

@@ -24,7 +24,7 @@ from shardkv.protocol.commands import (
     OpenSession,
     cursor_counter,
 )
-from shardkv.types import ABSENT, DONE, Answer, Code, CopyId, Generation, SessionId
+from shardkv.types import ABSENT, DONE, Answer, Code, Generation, SessionId, TransferId
 from tests.support.stores import (
     S0,
     S1,
@@ -65,18 +65,18 @@ class Cluster:
     ) -> Install:
         """Freeze the shard and stage all its chunks at the destination. Return the `Install`
         command."""
-        copy_id = source.machine.record(shard).copy_id
-        assert source.apply(Freeze(shard, ConfigNumber(number), copy_id)) == DONE
+        transfer_id = source.machine.record(shard).transfer_id
+        assert source.apply(Freeze(shard, ConfigNumber(number), transfer_id)) == DONE
         cursor = b""
         while (chunk := source.pulled(shard, number, cursor, **limits).chunk) is not None:
             assert target.apply(chunk) == DONE
             cursor = chunk.next_cursor
-        return Install(shard, ConfigNumber(number), copy_id, cursor_counter(cursor) or 0)
+        return Install(shard, ConfigNumber(number), transfer_id, cursor_counter(cursor) or 0)
 
     def freeze(self, shard: ShardId, *gids: GroupId) -> None:
         for gid in gids:
             record = self[gid].machine.record(shard)
-            assert self[gid].apply(Freeze(shard, record.number, record.copy_id)) == DONE
+            assert self[gid].apply(Freeze(shard, record.number, record.transfer_id)) == DONE
 
     def hand_over(self, shard: ShardId, number: int, source: GroupId, target: GroupId) -> None:
         """Run a whole migration, including the drop."""
@@ -166,12 +166,12 @@ def test_a_write_and_the_freeze_in_one_entry_are_taken_in_order() -> None:
     a = cluster[A]
     a.open()
 
-    copy_id = CopyId(a.index + 1)
+    transfer_id = TransferId(a.index + 1)
     answers = a.entry(
         put(1, 1, b"k", b"v"),
         cluster.history[1],
         put(1, 2, b"k", b"in time"),
-        Freeze(S0, N2, copy_id),
+        Freeze(S0, N2, transfer_id),
         put(1, 3, b"k", b"late"),
     )
 
@@ -283,8 +283,8 @@ def test_an_empty_shard_is_one_chunk_without_rows() -> None:
 
     chunk = cluster[A].pull(S0, 2)
 
-    assert chunk == Chunk(S0, N2, chunk.copy_id, b"", ROWS_DONE, ())
-    assert cluster[B].entry(chunk, Install(S0, N2, chunk.copy_id, 0)) == [DONE, DONE]
+    assert chunk == Chunk(S0, N2, chunk.transfer_id, b"", ROWS_DONE, ())
+    assert cluster[B].entry(chunk, Install(S0, N2, chunk.transfer_id, 0)) == [DONE, DONE]
     assert phase(cluster[B]) is Phase.SERVING
 
 
@@ -300,11 +300,11 @@ def test_chunk_must_match_the_cursor_and_transfer_id(cluster: Cluster) -> None:
     staged = dict(b.rows.map)
 
     assert b.apply(first) == DONE  # a retry of a staged chunk
-    other, older = CopyId(first.copy_id + 1), CopyId(first.copy_id - 1)
+    other, older = TransferId(first.transfer_id + 1), TransferId(first.transfer_id - 1)
     for wrong in (
-        third._replace(copy_id=other),
-        third._replace(copy_id=older),
-        first._replace(copy_id=older),
+        third._replace(transfer_id=other),
+        third._replace(transfer_id=older),
+        first._replace(transfer_id=older),
         third._replace(cursor=third.cursor + b"\x00", rows=()),
         third._replace(number=N3),
         third._replace(shard=S3),
@@ -320,7 +320,7 @@ def test_repeated_chunks_change_nothing_after_the_install(cluster: Cluster) -> N
     """Safeguard F04: a late install must not overwrite newer writes."""
     a, b = cluster[A], cluster[B]
     chunk = a.pull(S0, 2)
-    install = Install(S0, N2, chunk.copy_id, 0)
+    install = Install(S0, N2, chunk.transfer_id, 0)
     b.entry(chunk, install)
     b.apply(put(1, 3, b"a", b"newer"))
     before = dict(b.rows.map)
@@ -356,7 +356,7 @@ def test_install_requires_the_complete_transfer(cluster: Cluster) -> None:
     """Safeguard F08."""
     a, b = cluster[A], cluster[B]
     chunk = a.pull(S0, 2, bytes_max=1)
-    install = Install(S0, N2, chunk.copy_id, 0)
+    install = Install(S0, N2, chunk.transfer_id, 0)
 
     assert b.apply(install) == TRANSFER_MISMATCH
     b.apply(chunk)
@@ -364,7 +364,7 @@ def test_install_requires_the_complete_transfer(cluster: Cluster) -> None:
     b.apply(a.pull(S0, 2, chunk.next_cursor))
     for wrong in (
         install._replace(end=1),
-        install._replace(copy_id=CopyId(install.copy_id + 1)),
+        install._replace(transfer_id=TransferId(install.transfer_id + 1)),
         install._replace(number=N3),
         install._replace(shard=S3),
     ):
@@ -445,7 +445,7 @@ def test_late_steps_do_not_affect_a_shard_that_moved_back() -> None:
     assert a.machine.record(S0).generation > first
     before = dict(a.rows.map)
 
-    for command in (late, Install(S0, N2, late.copy_id, 0), Drop(S0, N2)):
+    for command in (late, Install(S0, N2, late.transfer_id, 0), Drop(S0, N2)):
         assert a.apply(command) == Answer(Code.STALE_CONFIG, (3,))
         assert b.apply(command) == Answer(Code.STALE_CONFIG, (3,))
 
@@ -470,8 +470,8 @@ def test_groups_swap_shards_without_deadlock() -> None:
     cluster.freeze(S1, B)
 
     to_b, to_a = a.pull(S0, 2), b.pull(S1, 2)
-    assert a.entry(to_a, Install(S1, N2, to_a.copy_id, 0)) == [DONE, DONE]
-    assert b.entry(to_b, Install(S0, N2, to_b.copy_id, 0)) == [DONE, DONE]
+    assert a.entry(to_a, Install(S1, N2, to_a.transfer_id, 0)) == [DONE, DONE]
+    assert b.entry(to_b, Install(S0, N2, to_b.transfer_id, 0)) == [DONE, DONE]
     assert a.apply(Drop(S0, N2)) == b.apply(Drop(S1, N2)) == DONE
 
     assert b.get(b"k", S0) == row(b"a's", 1)

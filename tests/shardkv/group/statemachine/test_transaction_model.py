@@ -24,7 +24,7 @@ from shardkv.protocol.commands import (
     Commit,
     Participant,
 )
-from shardkv.types import Answer, Code, Row, Version
+from shardkv.types import Answer, Code, KeyVersion, Row
 from tests.support.memory_rows import MemoryRows
 from tests.support.migration_model import (
     seen_in,
@@ -139,4 +139,4 @@ def test_at_least_check_holds_only_for_numbers() -> None:
         check = Check(CheckKind.AT_LEAST, b"k", least)
 
         holds = first_failed_check(rows, b"", [check]) is None
-        assert holds == is_true(check, Row(value, Version(1))), (value, least)
+        assert holds == is_true(check, Row(value, KeyVersion(1))), (value, least)

@@ -35,7 +35,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
+from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, KeyVersion, SessionId
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,
@@ -103,7 +103,7 @@ def test_renewing_a_key_with_a_prepared_write_returns_locked(
     prepare = Prepare(S0, bank.in_a, 1, 1, bank.id(1), 1, (), (write,))
     assert bank.a.apply(WithShardTimes(((S0, 10),), 0, encode(prepare))) == ok(2)
     assert bank.b.apply(bank.commit(1)) == ok(1)
-    renewal = RenewTtls(S0, ((b"k", Version(2)),))
+    renewal = RenewTtls(S0, ((b"k", KeyVersion(2)),))
     if has_number:
         renewal = renewal._replace(ttls=(9000,), session=bank.in_a, seq=10, floor=1)
     told = WithShardTimes(((S0, 20),), 0, encode(renewal))
@@ -120,7 +120,7 @@ def test_locked_key_does_not_block_renewal_of_other_keys() -> None:
     alone = Commit(S0, bank.in_a, 2, 1, (Participant(S0, (), (lasting,)),))
     assert bank.a.apply(WithShardTimes(((S0, 10),), 0, encode(alone))) == ok(1)
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
-    renewal = RenewTtls(S0, ((b"a", Version(7)), (b"o", Version(1))))
+    renewal = RenewTtls(S0, ((b"a", KeyVersion(7)), (b"o", KeyVersion(1))))
 
     assert bank.a.apply(WithShardTimes(((S0, 4000),), 0, encode(renewal))) == LOCKED
 

@@ -109,15 +109,15 @@ class Locking(Model):
             row = self.data.get(check.key, ABSENT)
             if not is_true(check, row):
                 return Answer(Code.CHECK_FAILED, (at, row.version))
-        facts: list[int] = []
+        details: list[int] = []
         for at, write in enumerate(writes):
             plain = isinstance(write, BatchWrite)
             code, new = self._write(write) if plain else added(self, write)
             if code is not Code.OK:
                 self.data, self.highest, self.highest_deleted = before
                 return Answer(code, (*new, at))
-            facts += new
-        return Answer(Code.OK, tuple(facts))
+            details += new
+        return Answer(Code.OK, tuple(details))
 
 
 @dataclass
@@ -299,7 +299,7 @@ class Bank(TransactionWorld):
         else:
             expected = self.expected(command, served)
             assert answer == expected, (command, answer, expected)
-            self.saw(f"{type(command).__name__} {answer.code.name} {answer.facts[:1]}")
+            self.saw(f"{type(command).__name__} {answer.code.name} {answer.details[:1]}")
         if answer.code in NOT_FINAL:
             assert not changed, ("a refusal that is not final leaves no trace", command, answer)
         elif self.calm or self.rng.random() < 0.8:

@@ -103,7 +103,7 @@ class Caller:
         self.matrix, self.user = matrix, one
         self.connection = matrix.native.connections(one)
         front = matrix.front
-        self.typed = grpc_kv.TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
+        self.typed = grpc_kv.TypedAuthenticator(lambda: front.clerk, front.details, front.logins)
         self._sessions = {}
 
     async def call(self, method, body):
@@ -129,7 +129,7 @@ class Caller:
         """Return the shard, session, sequence number and floor for the user's next command."""
         if shard not in self._sessions:
             is_denied, reply = await self.frame(shard, [c.OpenSession(shard)])
-            session = 1 if is_denied else kv.decode_reply(reply).results[0].facts[0]
+            session = 1 if is_denied else kv.decode_reply(reply).results[0].details[0]
             self._sessions[shard] = session, count(1)
         session, seqs = self._sessions[shard]
         return shard, session, (seq := next(seqs)), seq

@@ -340,7 +340,7 @@ def test_limited_user_matches_model_on_every_endpoint(seed: int, tmp_path: Path)
         judged = AuthorizedCluster(world.cluster, front.logins.authenticator)
         clerk, authenticator = (
             judged.clerk(TWIN),
-            TypedAuthenticator(lambda: front.clerk, front.facts, front.logins),
+            TypedAuthenticator(lambda: front.clerk, front.details, front.logins),
         )
         endpoints: dict[str, Callable[[Step], Awaitable[object]]] = {
             "leaders": lambda step: by_clerk(clerk, step, "linearizable"),

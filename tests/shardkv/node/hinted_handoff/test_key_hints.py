@@ -7,7 +7,7 @@ from shardkv.node.hinted_handoff.rows import decode_hints, encode_hints
 from shardkv.node.hinted_handoff.writes import DedupId, Hint, KeyHints
 from shardkv.protocol.commands import NO_BASE, BaseVersion
 from shardkv.protocol.hinted_handoff import ID_BYTES
-from shardkv.types import SessionId, Version
+from shardkv.types import KeyVersion, SessionId
 
 SINCE_MS = 1234
 Values = tuple[bytes | None, ...]
@@ -24,7 +24,7 @@ def successors(
     if not in_flight:
         yield "send", writes.with_dedup_id(hints, DedupId(SessionId(1), step)), values
         return
-    yield "applied", writes.after_applied(hints, BaseVersion(Version(step))), values[1:]
+    yield "applied", writes.after_applied(hints, BaseVersion(KeyVersion(step))), values[1:]
     yield "superseded", writes.without_head(hints), values[1:]
     yield "conflict", writes.after_conflict(hints, bytes(ID_BYTES)), values[-1:]
     yield "session expired", writes.after_session_expired(hints), values[-1:]
