@@ -480,12 +480,12 @@ def samples() -> dict[str, Sample]:
     step = StepResult(256, b"cart/\0\0\0seven")
     found["disk: result of a range delete step"] = (
         Answer(Code.OK, encode_step(step)).encode(),
-        lambda raw: decode_step(decode_answer(raw).facts),
+        lambda raw: decode_step(decode_answer(raw).details),
         step,
     )
     found["disk: result of a range delete step that defers a key"] = (
         Answer(Code.OK, encode_step(step, is_deferred=True)).encode(),
-        lambda raw: (decode_step(facts := decode_answer(raw).facts), is_deferred_step(facts)),
+        lambda raw: (decode_step(details := decode_answer(raw).details), is_deferred_step(details)),
         (step, True),
     )
     for number, order in enumerate(CONTROLLER, 1):
