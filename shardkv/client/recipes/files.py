@@ -296,6 +296,8 @@ class Files:
         row = await self._store._internals.read_row(_idempotency_record_key(key, once), timeout)
         return None if row.value is None else decode_idempotency_record(row.value)
 
+    noted = recorded_upload  # The older name.
+
     # Internal methods for readers, writers and the garbage collector
 
     async def _read_head(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:

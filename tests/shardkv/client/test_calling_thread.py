@@ -570,8 +570,12 @@ def test_pooled_connection_is_evicted_for_new_client_at_the_limit(direct: bool) 
 def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     assert world.connections >= 2
     monkeypatch.setattr(blocking_pool, "IDLE_SECONDS", 0)
-    world.on_loop(world.transport.blocking_pool().trim)
-    wait_for(lambda: world.connections == 1, "the end of the idle connection")
+
+    def is_trimmed() -> bool:  # The pool may still be opening another connection.
+        world.on_loop(world.transport.blocking_pool().trim)
+        return world.connections == 1
+
+    wait_for(is_trimmed, "the end of the idle connection")
 
 
 def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
