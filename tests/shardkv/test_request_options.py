@@ -48,7 +48,7 @@ EXEMPT = {
     r"\w+ session token$": "Every check of the option `session` passes its token this way.",
     r"\w+ compact timeout$": "Only an embedded store compacts, which needs a real disk.",
     r"\w+ shards_of timeout$": "A client with a configuration sends no request for it.",
-    r"asyncio files\.(names|noted|recorded_upload) ": "Only uploads and the garbage collector call these.",
+    r"asyncio files\.(names|noted|recorded_upload) ": "Only uploads and the collector call them.",
     r"cli (export backup|import skip_incomplete|watch command)$": "Tested with real processes.",
     r"cli lock timeout$": "It reaches the client as in every other command; --wait is checked.",
 }

@@ -15,7 +15,7 @@ from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import Check, TxnResult
+from shardkv.transactions import TxnResult, Version
 from shardkv.types import ABSENT, KeyVersion, Row
 
 PREFIX = b"p" * DATA_KEY_BYTES
@@ -110,7 +110,7 @@ class Keys:
         await self.answer(lost)
 
     async def txn(
-        self, checks: Sequence[Check], writes: Sequence[Any], *, timeout: float | None
+        self, checks: Sequence[Version], writes: Sequence[Any], *, timeout: float | None
     ) -> TxnResult:
         lost = await self.on_its_way(writes=True)
         for number, (key, version) in enumerate(checks):
