@@ -226,7 +226,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("points",),
     ),
     "a prefix restore overwrites a key that is created while it writes segments": (
-        Edit("shardkv.client.row_import", "Version(0) if if_absent else None", "None"),
+        Edit("shardkv.client.row_import", "KeyVersion(0) if if_absent else None", "None"),
         (*LARGE, "points"),
     ),
     # The generator was tuned on the bugs above, and not on these.
