@@ -471,7 +471,7 @@ LIST: Final[Spec] = {
             "common prefixes.",
             _NON_EMPTY,
         ),
-        in_query("after", "Start after this key.", _NON_EMPTY),
+        in_query("after", "Start after this key."),
         in_query(
             "limit",
             "Maximum number of keys. A page holds at most 1,000.",

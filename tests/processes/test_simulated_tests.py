@@ -173,6 +173,8 @@ def test_no_public_method_reaches_the_real_cluster(name, caller, real, real_loop
                 assert kv.get("key") == REAL.encode()
             handle = HANDLES[name.rpartition(".")[2]](kv, lambda manager: manager.__enter__())
         assert isinstance(handle, exports()[name])
+        if name == "shardkv.FileWriter":
+            stack.callback(handle.discard)
         calls, before = stored_calls(name, handle, tmp_path), contents(observer)
         sim, results, failures = Simulation(timeout=30), [], {}
 
