@@ -74,6 +74,12 @@ class World:
             self.failure, self.is_over = error, True
             self.loop.stop()
 
+    def report(self, message: str, error: BaseException | None) -> None:
+        """Handle what an event loop would log as an error."""
+        # Since Python 3.14, asyncio also logs the failure of shielded work that nothing waits for.
+        if not isinstance(error, asyncio.CancelledError) and "in shielded future" not in message:
+            self.fail(error or RuntimeError(message))
+
 
 class Process:
     """An application process: some threads, their connections, and an address on the network."""
@@ -156,7 +162,7 @@ class MainThread:
                 while not task.done() and not world.is_over:
                     loop.run_forever()
                     for message, error in loop.failures:
-                        world.fail(error or RuntimeError(message))
+                        world.report(message, error)
             finally:
                 asyncio._set_running_loop(own_loop)
         if world.is_over:

@@ -131,8 +131,7 @@ class ThreadLoop(asyncio.BaseEventLoop):
         return Task(work, loop=self, **options)
 
     def _fail(self, loop: object, context: dict[str, Any]) -> None:
-        if not isinstance(error := context.get("exception"), asyncio.CancelledError):
-            self._world.fail(error or RuntimeError(context["message"]))
+        self._world.report(context["message"], context.get("exception"))
 
 
 def run_inline(process: Process, loop: Any, _: object, job: Callable[..., Any], *args: Any) -> Any:

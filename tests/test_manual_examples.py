@@ -14,7 +14,7 @@ from tests.support.processes import ROOT
 PAGES = {
     page.name: page.read_text()
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-    if page.name != "app-testing.md"  # `test_plugin.py` runs its examples.
+    if page.name != "app-testing.md"  # The fixture's own tests run its examples.
 }
 NEEDS_SIBLINGS = "hinted-handoff.md"
 """Its example merges what hinted handoff has written, which the fixture does not simulate."""
