@@ -37,7 +37,7 @@ def methods(kind: type) -> set[str]:
 
 def test_every_clerk_method_is_authorized_or_excluded() -> None:
     assert methods(Clerk) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
-    assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
+    assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names", "noted"}
 
 
 @in_virtual_time
