@@ -1,8 +1,8 @@
 """The points at which the `shardkv_sim` pytest fixture takes over the clients of this process.
 
-Invariant: while `simulator` is set, a real client starts a call only if `check_call` allows it.
-Every blocking call goes through `RunningStore.run`, because `Store` then stops using the calling
-thread. Every call of an asyncio client goes through `Operations.submit` or `check_open`.
+Invariant: while `simulator` is set, a real client starts a call only if the simulator allows it.
+Every blocking call reaches `check_call` through `RunningStore.run`, because `Store` then stops
+using the calling thread. An asyncio client reaches `check_loop` through `Operations.check_open`.
 """
 
 import sys
