@@ -30,6 +30,7 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.client.engine.arguments import positive_seconds
+from shardkv.client.internals import internals_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import run_shielded
@@ -123,7 +124,7 @@ class Opening(AbstractAsyncContextManager[Clerk]):
     async def __aenter__(self) -> Clerk:
         clerk = await self._manager.__aenter__()
         self._is_open = True
-        clerk._internals.set_close_callback(partial(self.__aexit__, None, None, None))
+        internals_of(clerk).set_close_callback(partial(self.__aexit__, None, None, None))
         return clerk
 
     async def __aexit__(
@@ -334,7 +335,7 @@ async def connected(
     )
 
     async def close() -> None:
-        await clerk._internals.stop()
+        await internals_of(clerk).stop()
         await controller.close()
         await transport.close()
 

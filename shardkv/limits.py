@@ -52,7 +52,7 @@ An outcome is retained until the last participant has finished. Further commits 
 """
 SNAPSHOT_BYTES_MAX: Final = 16 * MIB
 """Maximum total size of the values that one `snapshot` call returns, which are held in memory."""
-FACTS_MAX: Final = 3 * TRANSACTION_OPERATIONS_MAX
+DETAILS_MAX: Final = 3 * TRANSACTION_OPERATIONS_MAX
 """Maximum number of integers in one response. An addition needs 3."""
 PAGE_ROWS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 * MIB
@@ -114,9 +114,9 @@ through the log's tables, whose compactions delay clients more than the chunks d
 """
 MOVE_BUDGET_PERCENT: Final = 15
 """The default share of a busy node's time for moving data (`group/server/move_budget.py`)."""
-COPIES_MAX: Final = 4
+TRANSFERS_MAX: Final = 4
 """Number of concurrent incoming shards on a node at which no group starts an additional one."""
-COPY_BYTES_PER_SECOND: Final = 64 * MIB
+TRANSFER_BYTES_PER_SECOND: Final = 64 * MIB
 """Rate limit for all incoming shard transfers of one node."""
 CHUNK_CHANGES_MAX: Final = 4_096
 """Maximum number of change log rows that one chunk covers. Many may refer to the same key.
@@ -152,5 +152,5 @@ WRITE_OVERHEAD_BYTES: Final = 256
 """Cost of a write in addition to its command, because its session row is transferred again."""
 HOLD_SECONDS: Final = 0.2
 """How long requests are held between a shard's freeze and install before they are rejected."""
-COPIES: Final = 3
+SAFE_REPLICAS: Final = 3
 """The replication factor at which a group survives the loss of one disk and keeps serving."""

@@ -14,14 +14,14 @@ from raft.host.snapshot_stream import SnapshotChunk
 from raft.ports import Reader
 from raft.types import GroupId, Index, Membership
 from shardctrler.types import ShardId
-from shardkv.group.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.group.statemachine.rows import CHANGES, GENERATIONS, generation_prefix
 from shardkv.group.statemachine.shard import live_prefixes
 from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.observer import Observer
 
 LAST_KEY: Final = b"\xff" * 8
-KINDS: Final = (COPIES[0], CHANGES[0])
-PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), 0))  # type: ignore[arg-type]
+KINDS: Final = (GENERATIONS[0], CHANGES[0])
+PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), 0))  # type: ignore[arg-type]
 
 
 def state_hash(replica: Replica) -> bytes:

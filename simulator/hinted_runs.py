@@ -22,6 +22,7 @@ from typing import Final
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import internals_of
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS
 from shardkv.node.hinted_handoff.rows import decode_hints
@@ -245,7 +246,7 @@ class HintedRun:
         try:
             if consistency == "one":
                 act = HintedOp.DELETE if value is None else HintedOp.PUT
-                reply = await clerk._internals.hints.request(act, key, value, TIMEOUT_SECONDS)
+                reply = await internals_of(clerk).hints.request(act, key, value, TIMEOUT_SECONDS)
                 if reply is not None:
                     write.node, write.is_hinted = reply.node, reply.status is HintedStatus.HINTED
                     what = "write kept" if write.is_hinted else "write done by its group"

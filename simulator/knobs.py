@@ -23,8 +23,8 @@ from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS
 from shardkv.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
-    COPIES_MAX,
     FREEZE_BYTES,
+    TRANSFERS_MAX,
     VALUE_BYTES_MAX,
 )
 
@@ -51,7 +51,7 @@ class Knobs:
     )
     chunk_bytes: int = CHUNK_BYTES_MAX
     housekeeping_seconds: float = 0.5
-    copies: int = COPIES_MAX
+    transfers: int = TRANSFERS_MAX
     """The number of shards that a node pulls concurrently."""
     freeze_bytes: int = FREEZE_BYTES
     """A shard is frozen once less than this remains to be transferred."""
@@ -86,7 +86,7 @@ class Knobs:
             ),
             chunk_bytes=rng.choice([64, 1000, CHUNK_BYTES_MAX]),
             housekeeping_seconds=rng.choice([0.1, 0.5]),
-            copies=rng.choice([1, COPIES_MAX, 8]),
+            transfers=rng.choice([1, TRANSFERS_MAX, 8]),
             session_idle_seconds=rng.choice([SHORT_IDLE_SECONDS, SESSION_IDLE_SECONDS]),
             freeze_bytes=rng.choice([1, 500, FREEZE_BYTES]),
             change_rows_max=rng.choice([2, 20, CHANGE_ROWS_MAX]),
@@ -118,8 +118,8 @@ def applied_knobs(knobs: Knobs) -> Iterator[None]:
     places = (
         (vars(raft.host.host), "HOUSEKEEPING_SECONDS", knobs.housekeeping_seconds),
         (vars(shardkv.group.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),
-        (vars(shardkv.group.migration.driver), "COPIES_MAX", knobs.copies),
-        (vars(shardkv.group.server.transfer_throttle), "COPIES_MAX", knobs.copies),
+        (vars(shardkv.group.migration.driver), "TRANSFERS_MAX", knobs.transfers),
+        (vars(shardkv.group.server.transfer_throttle), "TRANSFERS_MAX", knobs.transfers),
         (vars(shardkv.group.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.group.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
         (vars(shardkv.group.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),

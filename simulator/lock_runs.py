@@ -20,6 +20,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop, run
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import internals_of
 from shardkv.client.recipes.locks import HeldLock
 from shardkv.errors import LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from simulator.cluster import SimCluster
@@ -98,7 +99,7 @@ class LockWorkload:
         clerk = self._pairs[number][0]
         counter = rng.choice(COUNTERS)
         value = int(await clerk.get(counter) or 0)
-        clock = clerk._internals.clock
+        clock = internals_of(clerk).clock
         what = rng.random()
         if what < PAUSE_RATE:
             await self._pause_holder(clerk, held)
@@ -114,15 +115,15 @@ class LockWorkload:
         else:
             self.done[counter] += 1
         finally:
-            clerk._internals.clock = clock
+            internals_of(clerk).clock = clock
 
     async def _pause_holder(self, clerk: Clerk, held: HeldLock) -> None:
         """Simulate a pause right after the client read its clock, so that it sees no time pass."""
         held._claim._renewing.cancel()
         for number in [number for number, each in self._held.items() if each is held]:
             del self._held[number]  # a paused process cannot be asked whether it holds the lock
-        now = clerk._internals.clock()
-        clerk._internals.clock = lambda: now
+        now = internals_of(clerk).clock()
+        internals_of(clerk).clock = lambda: now
         await asyncio.sleep(2.5 * TTL)
 
     async def _isolate_client(self, number: int, soon: float = 0.0) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raft.ports import Reader
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardId
-from shardkv.group.statemachine.rows import DATA, copy_prefix, decode_row
+from shardkv.group.statemachine.rows import DATA, decode_row, generation_prefix
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.types import Answer
@@ -193,7 +193,7 @@ class RecoveryOracle:
             return
         lost = self._unchecked.pop(shard, None)
         oracle = self._oracle
-        prefix = copy_prefix(shard, machine.record(shard).generation) + DATA
+        prefix = generation_prefix(shard, machine.record(shard).generation) + DATA
         found: dict[bytes, tuple[bytes | None, int]] = {}
         for name in [name for name in oracle.keys if self._shard_of(name) == shard]:
             row = rows.get(prefix + name)

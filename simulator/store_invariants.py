@@ -55,9 +55,9 @@ from shardkv.group.statemachine.rows import (
     SESSIONS,
     ShardRecord,
     after_prefix,
-    copy_prefix,
     decode_record,
     decode_row,
+    generation_prefix,
     record_shard,
     row_version,
 )
@@ -239,7 +239,7 @@ class StoreInvariants:
                 continue
             self._serving[shard] = gid
             self._owners[shard].append((record.taken_in, gid))
-            base = copy_prefix(shard, record.generation) + DATA
+            base = generation_prefix(shard, record.generation) + DATA
             for row_key, row in rows.range(base, after_prefix(base)):
                 self._add_state(gid, index, row_key[len(base) :], _decode_state(row_key, row), None)
 
@@ -303,7 +303,7 @@ class StoreInvariants:
     ) -> Answer:
         """Apply a transaction command and pass it to `transaction_checker.py`."""
         row_keys = {
-            key: copy_prefix(shard, machine.record(shard).generation) + DATA + key
+            key: generation_prefix(shard, machine.record(shard).generation) + DATA + key
             for shard, keys in self.transactions.keys(command).items()
             for key in keys
         }
@@ -424,7 +424,7 @@ class StoreInvariants:
     ) -> Answer:
         """Apply one step of a range delete, check it, and record each removed key as a delete."""
         gid, index = machine.gid, place[0]
-        base = copy_prefix(command.shard, machine.record(command.shard).generation) + DATA
+        base = generation_prefix(command.shard, machine.record(command.shard).generation) + DATA
         before = [key for key, _ in rows.range(base, after_prefix(base))]
         answer = execute()
         group.at = place
@@ -466,7 +466,7 @@ class StoreInvariants:
 
         `ttl_checker.py` checks that the keys were due.
         """
-        prefix = copy_prefix(command.shard, machine.record(command.shard).generation)
+        prefix = generation_prefix(command.shard, machine.record(command.shard).generation)
         before = versions_with_ttl(rows, prefix)
         answer = execute()
         group.at = place
@@ -627,7 +627,7 @@ class StoreInvariants:
             )
 
     def _hash_shard(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> _ShardHashes:
-        prefix = copy_prefix(shard, machine.record(shard).generation)
+        prefix = generation_prefix(shard, machine.record(shard).generation)
         hashes = {True: blake2b(digest_size=8), False: blake2b(digest_size=8)}
         for key, row in rows.range(prefix, prefix + b"\xff"):
             kind = key[len(prefix) : len(prefix) + 1]
@@ -874,9 +874,9 @@ class StoreInvariants:
         changed: bool,
     ) -> bool:
         """Return whether a write's idempotency key was already used, and if so check C3 and C5."""
-        if write.once is None or answer.code not in _FINAL:
+        if write.idempotency_key is None or answer.code not in _FINAL:
             return False
-        name = (write.shard, write.once)
+        name = (write.shard, write.idempotency_key)
         known = self._by_token.get(name)
         if known is None:
             self._by_token[name] = (answer, gid, index)
@@ -1178,7 +1178,11 @@ class StoreInvariants:
                 )
             if not owns and record.phase is Phase.ABSENT:
                 left = next(
-                    iter(rows.range(copy_prefix(ShardId(number), _FIRST), _shard_end_key(number))),
+                    iter(
+                        rows.range(
+                            generation_prefix(ShardId(number), _FIRST), _shard_end_key(number)
+                        )
+                    ),
                     None,
                 )
                 if left is not None:
@@ -1193,7 +1197,7 @@ _FIRST: Final = NO_GENERATION
 
 
 def _shard_end_key(shard: int) -> bytes:
-    return copy_prefix(ShardId(shard), Generation(2**64 - 1)) + b"\xff"
+    return generation_prefix(ShardId(shard), Generation(2**64 - 1)) + b"\xff"
 
 
 def _ignore_step(step: str, gid: GroupId) -> None:
@@ -1236,7 +1240,7 @@ class WatchedMachine(StoreMachine):
         self, shard: ShardId, writes: Sequence[Mutation | BatchWrite]
     ) -> tuple[bytes, ...]:
         """Return the storage key of each write to a shard."""
-        prefix = copy_prefix(shard, self.record(shard).generation) + DATA
+        prefix = generation_prefix(shard, self.record(shard).generation) + DATA
         return tuple([prefix + write.key for write in writes])
 
 

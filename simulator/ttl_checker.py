@@ -24,6 +24,7 @@ from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import internals_of
 from shardkv.errors import (
     InvalidArgument,
     NotOneShard,
@@ -32,7 +33,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.group.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
-from shardkv.group.statemachine.rows import copy_prefix, end_of_copy
+from shardkv.group.statemachine.rows import end_of_rows, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import ShardCommand
 from shardkv.protocol.commands import (
@@ -210,7 +211,7 @@ class TtlChecker:
     def check_index(self, rows: Reader, shard: ShardId, prefix: bytes) -> None:
         """Check that one shard generation's expiry index matches its TTL records (K3)."""
         places, lives = [], []
-        for key, _ in rows.range(prefix, end_of_copy(prefix)):
+        for key, _ in rows.range(prefix, end_of_rows(prefix)):
             kind, rest = key[len(prefix) : len(prefix) + 1], key[len(prefix) + 1 :]
             if kind == b"x":
                 places.append(rest[8:])
@@ -370,7 +371,7 @@ class TtlCluster(SimCluster):
                 for shard in range(self.nshards):
                     if server.machine.serves(ShardId(shard)):
                         record = server.machine.record(ShardId(shard))
-                        prefix = copy_prefix(ShardId(shard), record.generation)
+                        prefix = generation_prefix(ShardId(shard), record.generation)
                         self.checker.check_index(
                             server.replica.store.reader, ShardId(shard), prefix
                         )
@@ -445,7 +446,7 @@ class TtlWorkload:
             row = await clerk.get_row(key, timeout=seconds)
             if (row.value or b"").startswith(WITH_TTL):
                 seen = self._seen.setdefault(key, row.version)  # sometimes a stale version
-                await clerk._internals.renew_ttls({key: seen}, timeout=seconds)
+                await internals_of(clerk).renew_ttls({key: seen}, timeout=seconds)
                 if rng.random() < 0.7:
                     self._seen.pop(key, None)
         elif what < 0.75:

@@ -27,6 +27,7 @@ from raft.errors import NotLeader
 from raft.host.replica import Replica
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.internals import internals_of
 from shardkv.errors import OutcomeUnknown, TooStale, Unavailable
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
@@ -184,10 +185,10 @@ class WeakerReads(Workload):
 
     def _epoch(self, seen: _SessionState, key: bytes) -> int:
         """Return the epoch in which the session last saw the key's shard, or 0 if it never did."""
-        config = self._clerks[0]._internals.config
+        config = internals_of(self._clerks[0]).config
         if config is None:
             return 0
-        return seen.session.mark(SlotRouting(len(config.shards))(key)).epoch
+        return seen.session.position(SlotRouting(len(config.shards))(key)).epoch
 
     async def _session_read(self, client: int, seen: _SessionState, key: bytes) -> None:
         before = self._epoch(seen, key)

@@ -154,8 +154,10 @@ class Workload:
                     written += 1
                     value = b"%d.%d" % (client, written)
                     value += SEPARATOR if kind is Kind.APPEND else b""
-                once = None if kind is Kind.GET else self._draw_token(client)
-                await self.execute(client, kind, key, value, timeout, once=once)
+                idempotency_key = None if kind is Kind.GET else self._draw_token(client)
+                await self.execute(
+                    client, kind, key, value, timeout, idempotency_key=idempotency_key
+                )
             await asyncio.sleep(rng.uniform(0, self._config.pause_max))
 
     async def _write_pair(
@@ -181,8 +183,10 @@ class Workload:
                 version = rng.choice((0, self._versions.get(left, 0)))
                 batch = [Append(log, value + SEPARATOR), Put(right, value)]
                 batch += [Put(left, value, version)]
-        once = self._draw_token(client)  # usable only within a single shard
-        await self.execute_batch(client, batch, timeout, once=once if pair.is_same_shard else None)
+        idempotency_key = self._draw_token(client)  # usable only within a single shard
+        await self.execute_batch(
+            client, batch, timeout, idempotency_key=idempotency_key if pair.is_same_shard else None
+        )
 
     def _draw_token(self, client: int) -> IdempotencyKey | None:
         rng = self._token_rngs[client]
@@ -195,7 +199,7 @@ class Workload:
     async def _send_with_retry(
         self,
         client: int,
-        once: IdempotencyKey | None,
+        idempotency_key: IdempotencyKey | None,
         keys: Sequence[bytes],
         send: Callable[[Clerk], Awaitable[Result]],
     ) -> Result:
@@ -204,7 +208,7 @@ class Workload:
         The next client resends the request if there was no response, and sometimes even if there
         was. A raised error describes the outcome of both attempts together.
         """
-        if once is None:
+        if idempotency_key is None:
             return await send(self._clerks[client])
         began = asyncio.get_running_loop().time()
         results: list[Result] = []
@@ -225,7 +229,9 @@ class Workload:
             if not results:
                 raise
         if results[0] != results[-1] and not self._may_be_lost(keys, began):
-            raise InvariantBroken("C5", f"{once} returned {results[0]} and then {results[1]}")
+            raise InvariantBroken(
+                "C5", f"{idempotency_key} returned {results[0]} and then {results[1]}"
+            )
         return results[-1]
 
     def _may_be_lost(self, keys: Sequence[bytes], began: float) -> bool:
@@ -242,7 +248,7 @@ class Workload:
         batch: Sequence[BatchOperation],
         timeout: float | None = None,
         *,
-        once: IdempotencyKey | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> list[Operation]:
         """Send a batch, and record it as one operation per write with the same start and end."""
         now = asyncio.get_running_loop().time()
@@ -250,13 +256,15 @@ class Workload:
         operations = self._history.begin_batch(
             self.first_client + client, [_to_history_write(one) for one in batch], now
         )
-        with self._checked(operations, seconds if once is None else 2 * seconds):
+        with self._checked(operations, seconds if idempotency_key is None else 2 * seconds):
             try:
                 versions = await self._send_with_retry(
                     client,
-                    once,
+                    idempotency_key,
                     [operation.key for operation in operations],
-                    lambda clerk: clerk.batch(batch, once=once, timeout=seconds),
+                    lambda clerk: clerk.batch(
+                        batch, idempotency_key=idempotency_key, timeout=seconds
+                    ),
                 )
             except OutcomeUnknown:
                 return operations
@@ -292,14 +300,14 @@ class Workload:
         *,
         consistency: str = "linearizable",
         session: ReadSession | None = None,
-        once: IdempotencyKey | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> Operation:
         """Send one operation and record its outcome."""
         loop = asyncio.get_running_loop()
         seconds = self._config.timeout if timeout is None else timeout
         operation = self._history.begin(self.first_client + client, kind, key, value, loop.time())
-        with self._checked([operation], seconds if once is None else 2 * seconds):
-            await self._send(client, operation, seconds, consistency, session, once)
+        with self._checked([operation], seconds if idempotency_key is None else 2 * seconds):
+            await self._send(client, operation, seconds, consistency, session, idempotency_key)
         return operation
 
     @contextmanager
@@ -325,7 +333,7 @@ class Workload:
         seconds: float,
         consistency: str,
         session: ReadSession | None,
-        once: IdempotencyKey | None,
+        idempotency_key: IdempotencyKey | None,
     ) -> None:
         """Execute an operation. A write with an idempotency key never uses a read session."""
         kind, key, value = operation.kind, operation.key, operation.value
@@ -338,28 +346,36 @@ class Workload:
                 case Kind.PUT:
                     operation.version = await self._send_with_retry(
                         client,
-                        once,
+                        idempotency_key,
                         [key],
                         lambda clerk: clerk.put(
-                            key, value or b"", session=session, once=once, timeout=seconds
+                            key,
+                            value or b"",
+                            session=session,
+                            idempotency_key=idempotency_key,
+                            timeout=seconds,
                         ),
                     )
                 case Kind.APPEND:
                     operation.version = await self._send_with_retry(
                         client,
-                        once,
+                        idempotency_key,
                         [key],
                         lambda clerk: clerk.append(
-                            key, value or b"", session=session, once=once, timeout=seconds
+                            key,
+                            value or b"",
+                            session=session,
+                            idempotency_key=idempotency_key,
+                            timeout=seconds,
                         ),
                     )
                 case Kind.DELETE:
                     await self._send_with_retry(
                         client,
-                        once,
+                        idempotency_key,
                         [key],
                         lambda clerk: clerk.delete(
-                            key, session=session, once=once, timeout=seconds
+                            key, session=session, idempotency_key=idempotency_key, timeout=seconds
                         ),
                     )
         except OutcomeUnknown:

@@ -4,6 +4,7 @@ Each check also has a test that gives it a source file that violates the rule.
 """
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -499,6 +500,16 @@ def test_only_the_configuration_reads_the_environment() -> None:
         "labs/harness/edition.py",
         "simulator/applications/patches.py",
     }
+
+
+def test_only_the_client_package_reads_the_internals_attribute() -> None:
+    """Other packages call `internals_of`, except in a subclass or proxy of the client."""
+    assert [
+        path
+        for path in sources("shardkv", "simulator")
+        if not path.startswith(("shardkv/client/", "shardkv/node/auth/authorized_store.py"))
+        and re.search(r"(?<!\bself)\._internals\b", (ROOT / path).read_text())
+    ] == []
 
 
 def test_every_package_is_typed_and_tests_have_no_init_files() -> None:

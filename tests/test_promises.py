@@ -83,7 +83,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         f"{grpc_kv.SNAPSHOT_BYTES_MAX // limits.MIB} MiB by gRPC",
         "a number for `add`": f"-{number} to {number}",
         "a `ttl`": f"{limits.TTL_SECONDS_MIN} s to {limits.TTL_SECONDS_MAX / day:,.0f} days",
-        "a name for a write": f"1 to {commands.ONCE_BYTES_MAX} bytes; "
+        "a name for a write": f"1 to {commands.IDEMPOTENCY_KEY_BYTES_MAX} bytes; "
         f"{idempotency.IDEMPOTENCY_KEYS_MAX:,} names a shard",
         "a page of a list": f"{limits.PAGE_ROWS_MAX:,} keys, or about "
         f"{limits.PAGE_BYTES_MAX // limits.MIB} MiB; a larger `limit` counts as that",

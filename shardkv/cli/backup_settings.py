@@ -12,6 +12,7 @@ from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings.backup_settings import BackupSettings, merge_settings
+from shardkv.settings.table import HINTED_HANDOFF_KEY
 
 
 def report(line: str) -> None:
@@ -32,7 +33,7 @@ async def fetch_settings(
         hints = await try_call(
             conn.transport, to, HINT_STATUS, HintQueueStatus, seconds=CALL_SECONDS
         )
-        return None, None if hints is None else {"keep_writes": prefixes_of([hints])}
+        return None, None if hints is None else {HINTED_HANDOFF_KEY: prefixes_of([hints])}
 
     answers = await asyncio.gather(*map(settings_at, nodes))
     full = [one for one, _ in answers if one is not None]

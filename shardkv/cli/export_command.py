@@ -41,6 +41,7 @@ from shardkv.client.interchange.native import (
 from shardkv.client.interchange.omissions import Omission, is_plain, warnings_for
 from shardkv.client.interchange.rows import ExportResult
 from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, json_line
+from shardkv.client.internals import internals_of
 from shardkv.errors import Unavailable
 from shardkv.file_errors import IsAFile, NoSuchFile, NotAFile
 from shardkv.limits import MIB
@@ -384,7 +385,7 @@ async def _export(
     started = time.monotonic()
     async with source as (store, options):
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
-            listing = store._internals.list_for_export(prefix, **options)
+            listing = internals_of(store).list_for_export(prefix, **options)
             rows = with_siblings(request, store, prefix, True, options, listing)
             result, omitted = await write_rows(store, rows, writer, keep_ttl=keep_ttl, show=show)
     return _Summary(result, omitted, time.monotonic() - started)
@@ -445,7 +446,7 @@ async def write_rows(
 
 
 async def _read_row(store: "FileSource", key: bytes) -> AsyncIterator[ListEntry]:
-    value, version = await store._internals.read_row(key)
+    value, version = await internals_of(store).read_row(key)
     if value is not None:
         yield ListEntry(key, version, value)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.internals import internals_of
 from shardkv.client.key_range import KeyRange
 from shardkv.client.range_delete import key_range, prefix_range
 from shardkv.client.recipes.fenced import Fenced, forward_read
@@ -97,10 +98,9 @@ class FencedClerk:
         ttl: float | Keep | None = None,
         if_version: int | None = None,
         idempotency_key: bytes | None = None,
-        once: bytes | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        _reject_idempotency_key(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key)
         return await self._fenced.put(key, value, ttl=ttl, if_version=if_version, timeout=timeout)
 
     async def _put_each(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Sequence[KeyVersion]:
@@ -113,9 +113,8 @@ class FencedClerk:
         *,
         ttl: float | Keep | None = None,
         idempotency_key: bytes | None = None,
-        once: bytes | None = None,
     ) -> KeyVersion:
-        _reject_idempotency_key(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key)
         return await self._fenced.append(key, value, ttl=ttl)
 
     async def delete(
@@ -124,10 +123,9 @@ class FencedClerk:
         *,
         if_version: int | None = None,
         idempotency_key: bytes | None = None,
-        once: bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        _reject_idempotency_key(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key)
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
     async def delete_many(self, keys: Iterable[bytes]) -> dict[bytes, bool]:
@@ -172,7 +170,7 @@ class FencedClerk:
             deleted += len(rows)
             progress(deleted)
 
-        await self._clerk._internals.delete_listed(self._clerk, keys, delete, timeout)
+        await internals_of(self._clerk).delete_listed(self._clerk, keys, delete, timeout)
         return deleted
 
     async def write_with_handoff(self, key: bytes, value: bytes | None) -> HintedWriteResult:
@@ -190,9 +188,8 @@ class FencedClerk:
         operations: Iterable[BatchOperation],
         *,
         idempotency_key: bytes | None = None,
-        once: bytes | None = None,
     ) -> Sequence[KeyVersion]:
-        _reject_idempotency_key(idempotency_key, once)
+        _reject_idempotency_key(idempotency_key)
         return await self._fenced.batch(operations)
 
     async def expire(self, key: bytes, ttl: float) -> bool:
@@ -207,8 +204,8 @@ class FencedClerk:
         return await self._rewrite_with_ttl(key, None)
 
     async def _rewrite_with_ttl(self, key: bytes, ttl: float | None) -> bool:
-        for _ in self._clerk._internals.retry_policy(None).attempts():
-            value, version = await self._clerk._internals.read_row(key)
+        for _ in internals_of(self._clerk).retry_policy(None).attempts():
+            value, version = await internals_of(self._clerk).read_row(key)
             if value is None:
                 return False
             # An empty append does not resend the value, but the head of a file rejects appends.
@@ -233,7 +230,7 @@ class FencedClerk:
         self, keys: Mapping[bytes, KeyVersion], timeout: float | None
     ) -> Sequence[bytes]:
         """Renew a lease's keys without a fence. Only the versions that the lease wrote match."""
-        return await self._clerk._internals.renew_ttls(keys, timeout)
+        return await internals_of(self._clerk).renew_ttls(keys, timeout)
 
     @property
     def files(self) -> "Files":
@@ -243,8 +240,8 @@ class FencedClerk:
         return await self._fenced.txn(checks, writes)
 
 
-def _reject_idempotency_key(idempotency_key: bytes | None, once: bytes | None) -> None:
-    if idempotency_key is not None or once is not None:
+def _reject_idempotency_key(idempotency_key: bytes | None) -> None:
+    if idempotency_key is not None:
         raise InvalidArgument(
             "--idempotency-key (--request-id) cannot be used under `shardkv lock`"
         )

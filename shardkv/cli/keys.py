@@ -35,6 +35,7 @@ from shardkv.cli.request import (
     run_on_store,
     run_write,
 )
+from shardkv.client.internals import internals_of
 from shardkv.consistency import allows_hinted_write
 from shardkv.errors import PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.limits import (
@@ -140,7 +141,7 @@ def put(
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     if allows_hinted_write(consistency, ttl, if_version, request_id):
         result = run_on_store(
-            request, lambda kv: kv._internals.write_with_handoff(name, data), write=True
+            request, lambda kv: internals_of(kv).write_with_handoff(name, data), write=True
         )
         if result.kept_by:
             print_result(request, {"kept_by": result.kept_by}, f"kept on {result.kept_by}\n")
@@ -152,7 +153,9 @@ def put(
         request,
         consistency,
         [name],
-        lambda kv: kv.put(name, data, ttl=ttl, if_version=if_version, once=idempotency_key),
+        lambda kv: kv.put(
+            name, data, ttl=ttl, if_version=if_version, idempotency_key=idempotency_key
+        ),
     )
     _print_version(request, version)
 
@@ -191,7 +194,7 @@ def append(
         request,
         consistency,
         [name],
-        lambda kv: kv.append(name, data, ttl=ttl, once=idempotency_key),
+        lambda kv: kv.append(name, data, ttl=ttl, idempotency_key=idempotency_key),
     )
     _print_version(request, version)
 
@@ -306,17 +309,19 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
     if own.value is None and not found.copies:
         raise not_found(name)
     if request.as_json:
-        copies = [_listed_fields(copy, deletion=copy.is_deletion) for copy in found.copies]
+        copies = [_listed_fields(sibling, deletion=sibling.is_deletion) for sibling in found.copies]
         print_json({"own": _listed_fields(own), "copies": copies, "seen": found.seen})
         return
     for row in found.copies if own.value is None else (own, *found.copies):
         _print_row(row, as_json=False)
     if found.copies:
         sys.stdout.flush()
-        for copy in found.copies:
-            if copy.is_deletion:
+        for sibling in found.copies:
+            if sibling.is_deletion:
                 note = "is a delete that conflicted with another write and was not applied"
-                click.echo(f"{shown(copy.key, KEY_BYTES_MAX + VALUE_BYTES_MAX)} {note}", err=True)
+                click.echo(
+                    f"{shown(sibling.key, KEY_BYTES_MAX + VALUE_BYTES_MAX)} {note}", err=True
+                )
         seen = f"--seen {found.seen}"
         words = f"{seen} {typed} VALUE" if name.startswith(b"-") else f"{typed} VALUE {seen}"
         click.echo(f"to resolve the conflict, run: shardkv merge {words}", err=True)
@@ -428,9 +433,11 @@ def delete(
 
     async def delete_one(kv: "Clerk", name: bytes) -> None:
         if allows_hinted_write(consistency, if_version, request_id):
-            hint_nodes.add((await kv._internals.write_with_handoff(name, None)).kept_by)
+            hint_nodes.add((await internals_of(kv).write_with_handoff(name, None)).kept_by)
         else:
-            await kv.delete(name, if_version=if_version, once=_idempotency_key_bytes(request_id))
+            await kv.delete(
+                name, if_version=if_version, idempotency_key=_idempotency_key_bytes(request_id)
+            )
 
     run_write(request, consistency, names, lambda kv: _delete_each(names, partial(delete_one, kv)))
     if by := ", ".join(sorted(hint_nodes - {""})):
@@ -684,7 +691,7 @@ def expire(
     if seconds is not None:
         _set_ttl(request, consistency, name, seconds)
         return
-    ttl_info = run_on_store(request, lambda kv: kv._internals.get_ttl(name))
+    ttl_info = run_on_store(request, lambda kv: internals_of(kv).get_ttl(name))
     if not ttl_info.version:
         raise not_found(name)
     left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000

@@ -28,6 +28,7 @@ from shardkv.cli.run_command import (
     run_while,
     with_signals,
 )
+from shardkv.client.internals import internals_of
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown, text_fields
@@ -288,7 +289,7 @@ async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: 
     while True:
         await lease.lost.wait()
         try:
-            row = await store._internals.read_row(key)
+            row = await internals_of(store).read_row(key)
             if row.version and not (may_be_ours and row.value == value):
                 click.echo(
                     f"shardkv lease: {quoted(key)} was taken over by another client", err=True

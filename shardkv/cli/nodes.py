@@ -53,7 +53,7 @@ from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources, table, values
 from shardkv.settings.shared import check_shareable, own_settings
-from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError, NodeConfig
 
 INIT_ONLY = ("node", "shards")
 """Settings that are fixed when the data directory is created."""
@@ -356,7 +356,7 @@ def up(
     if shards is not None:
         given["shards"] = str(shards)
     shards = check_shareable(file, sources.environment(), given)
-    prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
+    prefixes = given.get("hinted_handoff_prefixes", given.get(HINTED_HANDOFF_KEY))
     with location_check.as_data_unusable(data):
         is_new = not file_checks.exists(data / cluster_file.NAME)
     location_check.check(data, new=is_new)
@@ -369,7 +369,7 @@ def up(
         shards=shards,
         base_port=base_port,
         config=None if file is None else file.absolute(),
-        keep_writes=tuple(prefixes.split(",")) if prefixes else (),
+        hinted_handoff_prefixes=tuple(prefixes.split(",")) if prefixes else (),
     )
 
     with location_check.as_data_unusable(data):
@@ -416,7 +416,7 @@ class DiscoveredCluster(NamedTuple):
     seeds: tuple[str, ...]
     secret: bytes
     """The shared node secret, or empty if none was provided."""
-    keep_writes: tuple[str, ...] = ()
+    hinted_prefixes: tuple[str, ...] = ()
     displaced: tuple[str, ...] = ()
     """Registered nodes that had the new node's address and no longer respond there."""
 
@@ -487,7 +487,7 @@ def init(
         data.absolute(),
         cluster=found.cluster,
         settings={"node": node, **addresses, "seeds": found.seeds, "shards": found.shards}
-        | ({"keep_writes": found.keep_writes} if found.keep_writes else {}),
+        | ({HINTED_HANDOFF_KEY: found.hinted_prefixes} if found.hinted_prefixes else {}),
         secret=found.secret,
     )
     sys.stdout.write(f"{node} of cluster {found.cluster.hex()} in {data}\n")

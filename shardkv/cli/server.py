@@ -29,7 +29,7 @@ from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values
 from shardkv.settings.sources import RawValue
-from shardkv.settings.table import ConfigError
+from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
 DATA_DEFAULT: Final = Path("data")
@@ -40,7 +40,6 @@ They are large because users of these flags typically give local nodes consecuti
 8080, 8081 and 8082.
 """
 WILDCARD_HOSTS: Final = ("0.0.0.0", "[::]")  # noqa: S104 - refused, not listened at
-HINTED_HANDOFF_KEY: Final = "keep_writes"
 PORT_MAX: Final = 65_535
 VIRTUAL_NODES_MAX: Final = 1_000_000
 

@@ -45,9 +45,9 @@ from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import (
     build_write,
     build_write_with_ttl,
-    check_idempotency_key,
     check_session,
     encode_key,
+    idempotency_key_from_alias,
 )
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN
@@ -183,16 +183,17 @@ class CallingThread:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         if consistency is not None and (
-            consistency == ALL or allows_hinted_write(consistency, ttl, if_version, session, once)
+            consistency == ALL
+            or allows_hinted_write(consistency, ttl, if_version, session, idempotency_key)
         ):
             return self._on_loop(
                 self._clerk.put, key, value, ttl=ttl, if_version=if_version, session=session,
-                once=once, consistency=consistency, timeout=timeout,
+                idempotency_key=idempotency_key, consistency=consistency, timeout=timeout,
             )  # fmt: skip
-        return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
+        return self._write(_PUT, key, value, ttl, if_version, session, idempotency_key, timeout)
 
     def append(
         self,
@@ -205,9 +206,9 @@ class CallingThread:
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
-        return self._write(Op.APPEND, key, value, ttl, None, session, once, timeout)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
+        return self._write(Op.APPEND, key, value, ttl, None, session, idempotency_key, timeout)
 
     def delete(
         self,
@@ -220,17 +221,18 @@ class CallingThread:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         if consistency is not None and (
-            consistency == ALL or allows_hinted_write(consistency, if_version, session, once)
+            consistency == ALL
+            or allows_hinted_write(consistency, if_version, session, idempotency_key)
         ):
             self._on_loop(
-                self._clerk.delete, key, if_version=if_version, session=session, once=once,
-                consistency=consistency, timeout=timeout,
+                self._clerk.delete, key, if_version=if_version, session=session,
+                idempotency_key=idempotency_key, consistency=consistency, timeout=timeout,
             )  # fmt: skip
         else:
-            self._write(Op.DELETE, key, b"", None, if_version, session, once, timeout)
+            self._write(Op.DELETE, key, b"", None, if_version, session, idempotency_key, timeout)
 
     def add(
         self,
@@ -256,17 +258,17 @@ class CallingThread:
         ttl: float | timedelta | Keep | None,
         if_version: int | None,
         session: ReadSession | None,
-        once: IdempotencyKey | str | bytes | None,
+        idempotency_key: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> KeyVersion:
         if ttl is None:
             pending = build_write(
-                self._unsent, op, key, value, if_version, once, session, self._cluster
+                self._unsent, op, key, value, if_version, idempotency_key, session, self._cluster
             )
             version: KeyVersion = self._run(self._engine, pending, timeout)
             self._hints.record_write(pending.key, version, op is _DELETE)
             return version
-        one, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
+        one, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
         try:
             version = KeyVersion(self._transact(one, session, token, timeout).versions[0])
         except ShardKVError as error:
@@ -276,11 +278,11 @@ class CallingThread:
         return version
 
     def _transact(
-        self, one: Write, session: object, once: IdempotencyKey | None, timeout: float | None
+        self, one: Write, session: object, token: IdempotencyKey | None, timeout: float | None
     ) -> TxnResult:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
-        pending.once, pending.read_session = once, check_session(session, self._cluster)
+        pending.idempotency_key, pending.read_session = token, check_session(session, self._cluster)
         kind = one.ttl_ms is not None, needs_fine_grained_ttl(pending.writes)
         engine = self._transaction_engines.get(kind)
         if engine is None:

@@ -27,13 +27,13 @@ from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import (
     build_write,
-    check_idempotency_key,
     check_session,
     check_version,
     collection_items,
     encode_key,
     file_head_error,
     idempotency_digest,
+    idempotency_key_from_alias,
     new_ttl_ms,
     positive_seconds,
     to_bytes,
@@ -386,21 +386,25 @@ class Store(metaclass=WithMovedMembers):
             NotEnoughReplicas: With `"all"`, the write is committed, but too few replicas confirmed
                 it in time. This is a subclass of `OutcomeUnknown`.
         """
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         if consistency is not None:
-            if allows_hinted_write(consistency, ttl, if_version, session, once):
+            if allows_hinted_write(consistency, ttl, if_version, session, idempotency_key):
                 written = await self._hints.write(key, to_bytes(value, "value"), timeout)
                 return written.version
             if consistency == ALL:
-                put = partial(self.put, ttl=ttl, if_version=if_version, session=session, once=once)
-                return await self._write_to_all(key, partial(put, key, value), timeout)
+                put = partial(self.put, key, value, ttl=ttl, if_version=if_version, session=session)
+                return await self._write_to_all(
+                    key, partial(put, idempotency_key=idempotency_key), timeout
+                )
         if ttl is not None:
             return await self._internals.write_one_with_ttl(
-                _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
+                _PUT, key, value, ttl, if_version, session, idempotency_key, timeout
             )
         future = self._loop.create_future()
-        pending = build_write(future, _PUT, key, value, if_version, once, session, self._cluster)
+        pending = build_write(
+            future, _PUT, key, value, if_version, idempotency_key, session, self._cluster
+        )
         version: KeyVersion = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -424,14 +428,16 @@ class Store(metaclass=WithMovedMembers):
         Raises:
             ValueTooLong: The value would exceed 1 MiB. The old value is kept.
         """
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         if ttl is not None:
             return await self._internals.write_one_with_ttl(
-                Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
+                Op.APPEND, key, value, ttl, None, session, idempotency_key, timeout
             )
         future = self._loop.create_future()
-        pending = build_write(future, Op.APPEND, key, value, None, once, session, self._cluster)
+        pending = build_write(
+            future, Op.APPEND, key, value, None, idempotency_key, session, self._cluster
+        )
         version: KeyVersion = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
         return version
@@ -452,18 +458,22 @@ class Store(metaclass=WithMovedMembers):
         Deleting a key that does not exist succeeds, unless `if_version` requires it to exist. The
         arguments and errors are the same as for `put`.
         """
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         if consistency is not None:
-            if allows_hinted_write(consistency, if_version, session, once):
+            if allows_hinted_write(consistency, if_version, session, idempotency_key):
                 await self._hints.write(key, None, timeout)
                 return
             if consistency == ALL:
-                delete = partial(self.delete, if_version=if_version, session=session, once=once)
-                await self._write_to_all(key, partial(delete, key), timeout)
+                delete = partial(self.delete, key, if_version=if_version, session=session)
+                await self._write_to_all(
+                    key, partial(delete, idempotency_key=idempotency_key), timeout
+                )
                 return
         future = self._loop.create_future()
-        pending = build_write(future, Op.DELETE, key, b"", if_version, once, session, self._cluster)
+        pending = build_write(
+            future, Op.DELETE, key, b"", if_version, idempotency_key, session, self._cluster
+        )
         if tombstone := await self._operations.run(pending, timeout):
             self._acknowledged.append((pending.key, tombstone, True))
 
@@ -583,18 +593,20 @@ class Store(metaclass=WithMovedMembers):
             ValueTooLong: A value would exceed 1 MiB. `error.operation` is set, and nothing was
                 written.
         """
-        if idempotency_key is not None:
-            once = check_idempotency_key(idempotency_key, once)
+        if once is not None:
+            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
         writes = batch_writes(operations)
         if any(write.ttl_ms is not None for write in writes):
-            return await self._internals.write_with_ttls(writes, session, once, timeout)
-        pending = BatchPending(self._loop.create_future(), writes, idempotency_digest(once))
+            return await self._internals.write_with_ttls(writes, session, idempotency_key, timeout)
+        pending = BatchPending(
+            self._loop.create_future(), writes, idempotency_digest(idempotency_key)
+        )
         pending.read_session = check_session(session, self._cluster)
         started = self._loop.time()
         try:
             versions: Sequence[KeyVersion] = await self._operations.run(pending, timeout)
         except NotOneShard:  # Nothing was sent.
-            if once is not None:
+            if idempotency_key is not None:
                 raise
         else:
             return self._hints.record_writes(writes, versions)

@@ -19,7 +19,7 @@ from labrpc.errors import RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.client.engine.leader_link import LeaderLink
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.kv import BadFrame
 from shardkv.protocol.reads import (
     READ,
@@ -82,7 +82,7 @@ class FollowerReads:
         self, connection: "BlockingConnection", link: LeaderLink, key: bytes, now: float
     ) -> Row | None:
         """Read a key from a follower. Return None if the leader must be asked instead."""
-        frame = ReadFrame(link.gid, link.config_number, False, 0, (KeyRead(key, NO_MARK),))
+        frame = ReadFrame(link.gid, link.config_number, False, 0, (KeyRead(key, NO_POSITION),))
         try:
             body = connection.call(READ, encode_read(frame), REPLY_SECONDS)
             results = decode_read_reply(body).results

@@ -1,8 +1,9 @@
 """The state of a client, and the operations that are not part of its public API.
 
-Each `Clerk` has one `ClientInternals`, as `_internals`. The underscore hides it from applications;
-the gateways, recipes, command line and node all use it. A proxy that restricts a client, such as
-`AuthorizedClerk` or `FencedClerk`, provides its own `_internals` and never exposes the client's.
+Each `Clerk` has one `ClientInternals`, as `_internals`. The underscore hides it from applications.
+The gateways, the command line and the node get it from `internals_of`. A proxy that restricts a
+client, such as `AuthorizedClerk` or `FencedClerk`, provides its own `_internals` and never exposes
+the client's.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from contextlib import suppress
 from datetime import timedelta
 from itertools import starmap
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from labrpc.transport import Address
 from shardctrler.types import ShardConfig, ShardId
@@ -93,6 +94,17 @@ With long keys each is about 512 KiB, and a client limits its bytes in flight
 _KEYS_ONLY: Final = ReadArguments(False, Consistency.LINEARIZABLE, None)
 _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
+T_co = TypeVar("T_co", covariant=True)
+
+
+class HasInternals(Protocol[T_co]):
+    @property
+    def _internals(self) -> T_co: ...
+
+
+def internals_of(client: HasInternals[T_co]) -> T_co:
+    """Return the internals of a client, or the restricted ones of a proxy."""
+    return client._internals
 
 
 class ClientInternals:
@@ -451,13 +463,12 @@ class ClientInternals:
         value: bytes | str,
         ttl: float | timedelta | Keep,
         if_version: int | None,
-        *,
         session: ReadSession | None,
-        once: IdempotencyKey | str | bytes | None,
+        idempotency_key: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> KeyVersion:
         """Write a single key with a TTL."""
-        write, token = build_write_with_ttl(op, key, value, ttl, if_version, once)
+        write, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
         try:
             (version,) = await self.write_with_ttls((write,), session, token, timeout)
         except ShardKVError as error:
@@ -469,14 +480,14 @@ class ClientInternals:
         self,
         writes: tuple[BatchWrite, ...],
         session: ReadSession | None,
-        once: IdempotencyKey | str | bytes | None,
+        idempotency_key: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> Sequence[KeyVersion]:
         """Atomically apply writes, some of which set a TTL."""
         check_transaction([Participant(ShardId(0), (), writes)])
         client = self.ttl_client(needs_fine_grained_ttl(writes))
         session = check_session(session, self._cluster)
-        done = await client.write(writes, idempotency_digest(once), session, timeout)
+        done = await client.write(writes, idempotency_digest(idempotency_key), session, timeout)
         return self.hints.record_writes(writes, done.versions)
 
     async def call_per_shard(

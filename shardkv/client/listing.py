@@ -48,7 +48,7 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
@@ -297,7 +297,8 @@ class PageFetcher:
     ) -> ListFrame:
         session = self._options.session
         starts = [
-            (s, key, NO_MARK if session is None else session.mark(s)) for s, key in cursors.items()
+            (s, key, NO_POSITION if session is None else session.position(s))
+            for s, key in cursors.items()
         ]
         stale, age_ms_max = self._options.reading.is_stale, self._options.reading.age_ms_max
         return ListFrame(

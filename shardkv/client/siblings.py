@@ -53,8 +53,8 @@ class Siblings(NamedTuple):
     def seen(self) -> str:
         """A digest that changes whenever the key or a sibling is written, created or deleted."""
         digest = blake2b(b"%d" % self.row.version, digest_size=8)
-        for copy in self.copies:
-            digest.update(b" %b %d" % (copy.key, copy.version))
+        for sibling in self.copies:
+            digest.update(b" %b %d" % (sibling.key, sibling.version))
         return digest.hexdigest()
 
 
@@ -125,11 +125,11 @@ async def merge(
     """
     checks: list[TxnCheck] = []
     writes: list[TxnWrite] = [] if value is None else [Put(key, value, if_version, KEEP)]
-    for copy in collection_items(copies, "copies", "kv.copies(key)"):
-        if not isinstance(copy, ListEntry) or original_of(copy.key) != key:
+    for sibling in collection_items(copies, "copies", "kv.copies(key)"):
+        if not isinstance(sibling, ListEntry) or original_of(sibling.key) != key:
             raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
-        checks.append(Version(copy.key, copy.version))
-        writes.append(Delete(copy.key))
+        checks.append(Version(sibling.key, sibling.version))
+        writes.append(Delete(sibling.key))
     if not writes:
         return KeyVersion(0)
     key_check = [Version(key, if_version)] if value is None and if_version is not None else []

@@ -62,12 +62,12 @@ class _Position:
     instead of each shard.
     """
 
-    __slots__ = ("mark", "shards", "stage")
+    __slots__ = ("seen", "shards", "stage")
 
-    def __init__(self, shards: Shards, stage: Stage, mark: ShardPosition | None) -> None:
+    def __init__(self, shards: Shards, stage: Stage, seen: ShardPosition | None) -> None:
         self.shards = shards
         self.stage = stage
-        self.mark = mark
+        self.seen = seen
 
 
 class _Shard:
@@ -118,7 +118,7 @@ class WatchState:
         listing is reported too.
         """
         return all(
-            shard.listed or (self._existing and shard.position.mark is not None)
+            shard.listed or (self._existing and shard.position.seen is not None)
             for shard in self._shards.values()
         )
 
@@ -136,11 +136,11 @@ class WatchState:
         """Return the positions from which to request changes for these shards."""
         position = self._shards[shards[0]].position
         if position.shards == shards:
-            return (WatchPosition(shards, position.mark),)
-        by_mark: dict[ShardPosition | None, list[ShardId]] = {}
+            return (WatchPosition(shards, position.seen),)
+        by_seen: dict[ShardPosition | None, list[ShardId]] = {}
         for shard in shards:
-            by_mark.setdefault(self._shards[shard].position.mark, []).append(shard)
-        return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in by_mark.items()])
+            by_seen.setdefault(self._shards[shard].position.seen, []).append(shard)
+        return tuple([WatchPosition(tuple(sorted(some)), seen) for seen, some in by_seen.items()])
 
     def reports_listing(self, shards: Iterable[ShardId]) -> bool:
         """Return whether a listing of these shards is reported directly, and so needs values."""
@@ -174,15 +174,15 @@ class WatchState:
             return False
         if changes > self._keys_left:
             return False  # The changes may exceed the key limit.
-        position.mark = after.mark
+        position.seen = after.seen
         return True
 
-    def _set_position(self, shards: Shards, stage: Stage, mark: ShardPosition | None) -> None:
+    def _set_position(self, shards: Shards, stage: Stage, seen: ShardPosition | None) -> None:
         position = self._shards[shards[0]].position
         if position.shards == shards:
-            position.stage, position.mark = stage, mark
+            position.stage, position.seen = stage, seen
             return
-        self._move(_Position(shards, stage, mark))
+        self._move(_Position(shards, stage, seen))
 
     def _move(self, position: _Position) -> None:
         """Move shards to a new position, and invalidate the shard set of their old positions."""
@@ -273,7 +273,7 @@ class WatchState:
                 for key, version in new.items():
                     self._set_version(state, key, version)
             state.listed = True
-            self._move(_Position((shard,), Stage.CHECK, state.position.mark))
+            self._move(_Position((shard,), Stage.CHECK, state.position.seen))
         return gone, differ
 
     def _set_version(self, state: _Shard, key: bytes, version: KeyVersion) -> None:

@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 
 from raft.core.membership import VOTERS_MAX
 from shardkv.datadir import CLUSTER_FILE
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.settings import table, values, yaml_file
 from shardkv.settings.yaml_file import YamlValue
 
@@ -60,7 +60,7 @@ class ClusterFile:
     groups: dict[int, tuple[str, ...]]
     added_endpoints: tuple[str, ...] = ()
     """Client addresses of nodes that joined later and were added to `endpoints`."""
-    copies: int = 0
+    replication_factor: int = 0
     """The requested replication factor, or 0 in files from versions that did not record it."""
 
     @property
@@ -71,7 +71,9 @@ class ClusterFile:
         requested explicitly.
         """
         given = len(self.controller)
-        return self.copies or (given if given < len(self.nodes) else max(given, COPIES))
+        return self.replication_factor or (
+            given if given < len(self.nodes) else max(given, SAFE_REPLICAS)
+        )
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -94,7 +96,7 @@ class ClusterFile:
                 "nodes": {node: asdict(entry) for node, entry in self.nodes.items()},
                 "controller": list(self.controller),
                 "groups": {gid: list(nodes) for gid, nodes in self.groups.items()},
-                **({"copies": self.copies} if self.copies else {}),
+                **({"copies": self.replication_factor} if self.replication_factor else {}),
             },
             out,
         )
@@ -152,7 +154,7 @@ def read(path: Path) -> ClusterFile:
     }
     if not nodes:
         raise document.field("nodes").error("must list at least one node")
-    listed, copies = (document.fields().get(key) for key in ("endpoints", "copies"))
+    listed, factor = (document.fields().get(key) for key in ("endpoints", "copies"))
     endpoints = [] if listed is None else [one.read(values.address) for one in listed.items()]
     own = [entry.client for entry in nodes.values()]
     return ClusterFile(
@@ -165,7 +167,7 @@ def read(path: Path) -> ClusterFile:
             for names in document.field("groups").fields().values()
         },
         added_endpoints=tuple(one for one in endpoints if one not in own),
-        copies=0 if copies is None else copies.read(_parse_copies),
+        replication_factor=0 if factor is None else factor.read(_parse_replication_factor),
     )
 
 
@@ -181,7 +183,7 @@ def _parse_cluster_id(text: str) -> str:
     return text
 
 
-def _parse_copies(text: str) -> int:
+def _parse_replication_factor(text: str) -> int:
     number = values.parse_integer(text)
     if not 0 <= number <= VOTERS_MAX:
         raise ValueError(f"must be an integer between 0 and {VOTERS_MAX}")

@@ -24,7 +24,7 @@ from shardkv.diagnosis.health import (
 from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all
 from shardkv.errors import Unfinished
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import HEALTH, HealthReport, Statuses, leaders_of
 from shardkv.protocol.monitoring import PROBE, PROGRESS, NodeProgress, Probed
 from shardkv.protocol.placement import CHECK_PEERS, PeerCheck, PeerCheckResult
@@ -83,7 +83,9 @@ async def wait_until_healthy(
         observed = (await observe(transport, found))._replace(confirmation=confirmation)
         blockers = [one for one in findings(observed) if one.severity in (ERROR, PENDING)]
         reason = "; ".join(texts(blockers, ERROR, PENDING))
-        fragile = tuple(one.gid for _, one in leaders_of(found.seen) if len(one.voters) < COPIES)
+        fragile = tuple(
+            one.gid for _, one in leaders_of(found.seen) if len(one.voters) < SAFE_REPLICAS
+        )
         # Three working voters can lose a node, even if the group should have more.
         optional = (Kind.UNDER_REPLICATED, Kind.REPAIR_BLOCKED)
         blockers = [one for one in blockers if one.kind not in optional or one.group in fragile]

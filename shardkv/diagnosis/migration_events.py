@@ -140,7 +140,7 @@ class Migration:
             + f" {self._route()}"
             + ("" if seconds is None else f" in {_duration(seconds)}")
         )
-        details = self._facts("finished", self.moves) | {"bytes": sent.size, "seconds": seconds}
+        details = self._details("finished", self.moves) | {"bytes": sent.size, "seconds": seconds}
         return unique_event(self.end_id, "shard", text, details)
 
     def stall(self, seen: Statuses, now: float) -> Event | None:
@@ -160,7 +160,7 @@ class Migration:
             f"{_duration(round(waited))}: {cause}"
         )
         return unique_event(
-            f"{self.end_id}/stalled/{len(left)}", "shard", text, self._facts("stalled", left)
+            f"{self.end_id}/stalled/{len(left)}", "shard", text, self._details("stalled", left)
         )
 
     def abandonment(self, abandoned: Collection[int]) -> Event | None:
@@ -172,12 +172,12 @@ class Migration:
             f"the migration of configuration {self.number} {self._route()} ended because "
             f"{_groups(lost)} {'was' if len(lost) == 1 else 'were'} abandoned"
         )
-        return unique_event(self.end_id, "shard", text, self._facts("abandoned", self.moves))
+        return unique_event(self.end_id, "shard", text, self._details("abandoned", self.moves))
 
     def _route(self) -> str:
         return f"from {_groups(self.sources)} to {_groups(self.destinations)}"
 
-    def _facts(self, outcome: str, moves: Sequence[ShardMove]) -> dict[str, object]:
+    def _details(self, outcome: str, moves: Sequence[ShardMove]) -> dict[str, object]:
         return {
             "is": outcome,
             "config": self.number,

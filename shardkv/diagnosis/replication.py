@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from shardctrler.growth import auto_grow_enabled
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus
 from shardkv.util.text import group_name
 
@@ -17,10 +17,10 @@ def desired_replication(directory: Directory) -> ReplicationFactors:
     """
     factors = replication_factors_in(directory)
     is_unset = not factors.default and auto_grow_enabled(directory) and len(directory.nodes) > 1
-    return factors._replace(default=COPIES) if is_unset else factors
+    return factors._replace(default=SAFE_REPLICAS) if is_unset else factors
 
 
-def under_replication_warning(gid: int, copies: int, replication_factor: int, nodes: int) -> str:
+def under_replication_warning(gid: int, voters: int, replication_factor: int, nodes: int) -> str:
     """Describe how a group falls short of its replication factor, or return "" if it does not.
 
     Args:
@@ -29,14 +29,13 @@ def under_replication_warning(gid: int, copies: int, replication_factor: int, no
             added until a factor is set.
         nodes: The number of nodes that hold or could hold a replica.
     """
-    if not replication_factor and copies < min(COPIES, nodes):
-        found = f"{group_name(gid)} has {copies} of {COPIES} replicas"
-        return (
-            f"{found} because no replication factor is set: `shardkv ctl copies {COPIES}` sets it"
-        )
-    if copies >= replication_factor:
+    if not replication_factor and voters < min(SAFE_REPLICAS, nodes):
+        found = f"{group_name(gid)} has {voters} of {SAFE_REPLICAS} replicas"
+        advice = f"`shardkv ctl copies {SAFE_REPLICAS}` sets it"
+        return f"{found} because no replication factor is set: {advice}"
+    if voters >= replication_factor:
         return ""
-    found = f"{group_name(gid)} has {copies} of {replication_factor} replicas"
+    found = f"{group_name(gid)} has {voters} of {replication_factor} replicas"
     if nodes < replication_factor:
         missing = replication_factor - nodes
         return f"{found}: add {missing} node{'s'[: missing > 1]}"

@@ -39,7 +39,7 @@ from shardkv.http.requests import (
     query_integer,
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
-from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.node.uploads import CHUNKS_PER_UPLOAD, UploadSlots
 from shardkv.protocol.commands import IdempotencyKey
@@ -134,7 +134,7 @@ class FileHandlers:
         key, seconds = parse_key(request.rest), _step_timeout(request)
         condition = parse_condition(request.headers)
         idempotency = parse_idempotency_key(request.headers)
-        once = None if idempotency is None else idempotency.once
+        token = None if idempotency is None else idempotency.current
         _check_not_form(request.headers)
         clerk = self._clerk(request.principal)
 
@@ -145,8 +145,8 @@ class FileHandlers:
                 IdempotencyKeyReused: A request with this idempotency key was already applied.
             """
             if (
-                once is not None
-                and await clerk.files.recorded_upload(key, once, timeout) is not None
+                token is not None
+                and await clerk.files.recorded_upload(key, token, timeout) is not None
             ):
                 raise IdempotencyKeyReused
             state, version = await _current_state(clerk, key, timeout)
@@ -162,30 +162,30 @@ class FileHandlers:
             return await allowed(deadline.remaining)
 
         if_version: KeyVersion | None = None
-        if condition is not UNCONDITIONAL or once is not None:
+        if condition is not UNCONDITIONAL or token is not None:
             # Check before receiving the body. If the key changes during the upload, the check is
             # repeated.
             try:
                 if_version = await allowed(seconds)
             except IdempotencyKeyReused:
-                assert once is not None, "only a request with an idempotency key can reuse one"
+                assert token is not None, "only a request with an idempotency key can reuse one"
                 written = await _digest_of_body(request.body.pieces())
-                return await _replay_response(clerk, key, once, written, seconds)
+                return await _replay_response(clerk, key, token, written, seconds)
         if condition is UNCONDITIONAL:
             if_version = None
         opening = clerk.files.open(key, "wb", if_version=if_version, timeout=seconds)
         async with self._uploads.acquire(opening) as out:
             out.otherwise, out.expect = on_conflict, request.principal.ensure_authorized
-            if once is not None:
-                out.named(once)
+            if token is not None:
+                out.set_idempotency_key(token)
             async for piece in request.body.pieces():
                 await out.write(piece)
             try:
                 version = await out.close()
             except IdempotencyKeyReused:  # A concurrent duplicate of this request finished first.
-                assert once is not None, "only a request with an idempotency key can reuse one"
+                assert token is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
-                return await _replay_response(clerk, key, once, written, seconds)
+                return await _replay_response(clerk, key, token, written, seconds)
         return _upload_reply(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, request: RequestContext) -> Reply:
@@ -243,14 +243,14 @@ async def _digest_of_body(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
 
 
 async def _replay_response(
-    clerk: Store, key: bytes, once: IdempotencyKey, sent: IdempotencyRecord, seconds: float
+    clerk: Store, key: bytes, token: IdempotencyKey, sent: IdempotencyRecord, seconds: float
 ) -> Reply:
     """Return the original response to a retried upload, whatever the key holds now.
 
     Raises:
         IdempotencyKeyReused: The original request had different content.
     """
-    if await clerk.files.recorded_upload(key, once, seconds) != sent:
+    if await clerk.files.recorded_upload(key, token, seconds) != sent:
         raise IdempotencyKeyReused
     state, version = await _current_state(clerk, key, seconds)
     return _upload_reply(sent, version if sent.digest.hex().encode() in state.tags else None)
@@ -273,7 +273,7 @@ async def _current_state(
     A write is conditional on this version, so it replaces exactly the state that its preconditions
     were checked against.
     """
-    value, version = await clerk._internals.read_row(key, seconds)
+    value, version = await store_internals(clerk).read_row(key, seconds)
     if value is None or not is_head(value):
         return ResourceState(is_free=not version), version
     head = decode_head(value)

@@ -28,7 +28,7 @@ from shardkv.http.problems import BadRequest, not_ready
 from shardkv.http.requests import header
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.auth.authorized_store import Store
-from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey
+from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey
 from shardkv.types import BatchOperation, Delete
 
 IDEMPOTENCY_HEADER: Final = b"idempotency-key"
@@ -40,7 +40,7 @@ _NEVER: Final = INTEGER_MAX
 class IdempotencyHeader(NamedTuple):
     """A parsed `Idempotency-Key` header."""
 
-    once: IdempotencyKey
+    current: IdempotencyKey
     old: IdempotencyKey | None  # The token that version 0.1 uses, if it differs.
 
     async def token(
@@ -56,15 +56,17 @@ class IdempotencyHeader(NamedTuple):
             Problem: The shard did not respond in time. The request had no effect.
         """
         if self.old is None:
-            return self.once
+            return self.current
         try:
             if isinstance(written, bytes):
-                await clerk.delete(written, if_version=_NEVER, once=self.old, timeout=timeout)
+                await clerk.delete(
+                    written, if_version=_NEVER, idempotency_key=self.old, timeout=timeout
+                )
             else:
                 nothing = Delete(written[0].key, if_version=_NEVER)
-                await clerk.batch((nothing,), once=self.old, timeout=timeout)
+                await clerk.batch((nothing,), idempotency_key=self.old, timeout=timeout)
         except VersionMismatch:
-            return self.once
+            return self.current
         except IdempotencyKeyReused:
             return self.old
         except OutcomeUnknown:
@@ -88,7 +90,7 @@ def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:
     name = given[1:-1] if is_quoted else given
     if not _NAME.fullmatch(name):
         raise BadRequest(
-            f"Idempotency-Key must be 1 to {ONCE_BYTES_MAX} printable ASCII characters"
+            f"Idempotency-Key must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters"
         )
     return IdempotencyHeader(
         IdempotencyKey.named(name), IdempotencyKey.named(given) if is_quoted else None

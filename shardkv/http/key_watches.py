@@ -22,7 +22,7 @@ from shardkv.http.problems import BadRequest, not_ready, overloaded, problem_of
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
 from shardkv.http.requests import RequestContext, parse_query, parse_timeout
 from shardkv.limits import KIB
-from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Row
@@ -98,11 +98,11 @@ class KeyWatches:
         until = asyncio.get_running_loop().time() + seconds
         self._acquire_slot()
         try:
-            row = reject_file_head(key, await clerk._internals.read_row(key, timeout))
+            row = reject_file_head(key, await store_internals(clerk).read_row(key, timeout))
             if condition.ends_long_poll(row.version):
                 return row
             async with clerk.watch(key=key, timeout=timeout) as watch:
-                row = reject_file_head(key, await clerk._internals.read_row(key, timeout))
+                row = reject_file_head(key, await store_internals(clerk).read_row(key, timeout))
                 while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):

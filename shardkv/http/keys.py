@@ -61,7 +61,7 @@ from shardkv.http.requests import (
     parse_timeout,
     parse_ttl,
 )
-from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.types import Row
@@ -150,12 +150,14 @@ class KeyHandlers:
             and condition is UNCONDITIONAL
             and allows_hinted_write(ONE, idempotency, ttl, session)
         ):
-            result = await clerk._internals.write_with_handoff(key, value, timeout=timeout)
+            result = await store_internals(clerk).write_with_handoff(key, value, timeout=timeout)
             return hinted_write_reply(key, form, result, STORED, echoed)
 
-        async def write(if_version: int | None, once: IdempotencyKey | None, timeout: float) -> int:
+        async def write(
+            if_version: int | None, token: IdempotencyKey | None, timeout: float
+        ) -> int:
             return await clerk.put(
-                key, value, ttl=ttl, if_version=if_version, session=session, once=once,
+                key, value, ttl=ttl, if_version=if_version, session=session, idempotency_key=token,
                 timeout=timeout,
             )  # fmt: skip
 
@@ -177,9 +179,9 @@ class KeyHandlers:
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
 
-        async def write(_: int | None, once: IdempotencyKey | None, timeout: float) -> int:
+        async def write(_: int | None, token: IdempotencyKey | None, timeout: float) -> int:
             return await clerk.append(
-                key, value, ttl=ttl, session=session, once=once, timeout=timeout
+                key, value, ttl=ttl, session=session, idempotency_key=token, timeout=timeout
             )
 
         with session_token_on_errors(session):
@@ -200,14 +202,14 @@ class KeyHandlers:
             and condition is UNCONDITIONAL
             and allows_hinted_write(ONE, idempotency, session)
         ):
-            result = await clerk._internals.write_with_handoff(key, None, timeout=timeout)
+            result = await store_internals(clerk).write_with_handoff(key, None, timeout=timeout)
             return hinted_write_reply(key, form, result, DELETED, None)
 
         async def write(
-            if_version: int | None, once: IdempotencyKey | None, timeout: float
+            if_version: int | None, token: IdempotencyKey | None, timeout: float
         ) -> None:
             await clerk.delete(
-                key, if_version=if_version, session=session, once=once, timeout=timeout
+                key, if_version=if_version, session=session, idempotency_key=token, timeout=timeout
             )
 
         with session_token_on_errors(session):
@@ -370,11 +372,11 @@ async def _conditional_write(
                 "with an Idempotency-Key, the condition must be If-Match with a single ETag, "
                 "or If-None-Match: *"
             )
-        once = await idempotency.token(clerk, key, timeout)
-        return await write(condition.if_version, once, deadline.remaining)
+        token = await idempotency.token(clerk, key, timeout)
+        return await write(condition.if_version, token, deadline.remaining)
     while True:
         # This also reads a file's version, because a write replaces a file.
-        row = await clerk._internals.read_row(key, deadline.remaining)
+        row = await store_internals(clerk).read_row(key, deadline.remaining)
         if not condition.allows_write(row.version):
             raise VersionMismatch(row.version)
         try:

@@ -516,7 +516,7 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     yield _counter(
         "shardkv_migration_received_bytes", "Bytes of shard data received by groups that this "
         "node leads.",
-        node.assembly.copied_bytes,
+        node.assembly.transferred_bytes,
     )  # fmt: skip
     yield _counter(
         "shardkv_migration_sent_bytes", "Bytes of shard data sent from this node to other groups.",

@@ -53,8 +53,8 @@ class SiblingHandlers:
         found = await read_siblings(self._clerk(request.principal), key, timeout)
         own = row_document(ListEntry(key=key, version=found.row.version, value=found.row.value))
         copies = [
-            row_document(copy) | ({"deletion": True} if copy.is_deletion else {})
-            for copy in found.copies
+            row_document(sibling) | ({"deletion": True} if sibling.is_deletion else {})
+            for sibling in found.copies
         ]
         return json_reply({"own": own, "copies": copies, "seen": found.seen})
 

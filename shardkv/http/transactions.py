@@ -147,11 +147,11 @@ class TransactionHandlers:
         session = session_of(clerk, request.headers)
         deadline = Deadline(timeout)
         with session_token_on_errors(session):
-            once = (
+            token = (
                 None if idempotency is None else await idempotency.token(clerk, operations, timeout)
             )
             versions = await clerk.batch(
-                operations, session=session, once=once, timeout=deadline.remaining
+                operations, session=session, idempotency_key=token, timeout=deadline.remaining
             )
         return with_session_token(json_reply({"versions": versions}), session)
 

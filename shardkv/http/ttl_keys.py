@@ -27,6 +27,7 @@ from shardkv.http.requests import (
     read_json_request,
 )
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
+from shardkv.node.auth.authorized_store import store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
 from shardkv.types import KeyVersion
@@ -49,7 +50,8 @@ class TtlHandlers:
     async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
         key, timeout = parse_key_request(request)
-        ttl_result = await self._clerk(request.principal)._internals.get_ttl(key, timeout=timeout)
+        clerk = self._clerk(request.principal)
+        ttl_result = await store_internals(clerk).get_ttl(key, timeout=timeout)
         if not ttl_result.version:
             raise key_not_found()
         return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)

@@ -122,7 +122,7 @@ class AdminService:
         rng: Random,
         siblings: Sequence[str] = (),
     ) -> None:
-        self._facts = details
+        self._details = details
         self._boot = boot
         self._host = host
         self._groups = groups
@@ -153,7 +153,7 @@ class AdminService:
         replicas = tuple(
             self._replica_status(replica) for _, replica in sorted(self._host.replicas.items())
         )
-        return self._facts()._replace(replicas=replicas)
+        return self._details()._replace(replicas=replicas)
 
     async def _progress(self, _: Empty) -> NodeProgress:
         moves = self._groups.moves()

@@ -419,7 +419,7 @@ class GroupServices:
     # Status queries
 
     @property
-    def copied_bytes(self) -> int:
+    def transferred_bytes(self) -> int:
         """Bytes of shard data transferred to the groups led here since startup."""
         return self.service.throttle.received.charged_bytes
 

@@ -38,6 +38,7 @@ from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
+from shardkv.client.internals import internals_of
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
@@ -161,7 +162,7 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[C
             compaction=MEMORY_COMPACTION,
         )
         clerk = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
-        clerk._internals.set_compactor(partial(compact_embedded, None))
+        internals_of(clerk).set_compactor(partial(compact_embedded, None))
         yield clerk
     finally:
         await run_shielded(closing.aclose())
@@ -236,7 +237,7 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
             compactor = Compactor.of(failures.host, databases)
             closing.push_async_callback(compactor.close)
             compactor.start()
-            clerk._internals.set_compactor(partial(compact_embedded, compactor))
+            internals_of(clerk).set_compactor(partial(compact_embedded, compactor))
         yield clerk
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
@@ -290,7 +291,7 @@ async def _start_node(
     clerk = failures.clerk = EmbeddedClerk(
         transport, assembly.client, rng=rng, timeout=timeout, cluster=cluster, reads=reads
     )
-    closing.push_async_callback(clerk._internals.stop)
+    closing.push_async_callback(internals_of(clerk).stop)
     closing.push_async_callback(failures.wait_closed)
     return clerk
 
@@ -318,7 +319,7 @@ class _StorageFailureHandler:
             self.host.stop("the storage failed")
         if self.clerk is not None:
             closed = Closed("the store is closed because its storage failed; see the log")
-            self._closing.append(self._loop.create_task(self.clerk._internals.stop(closed)))
+            self._closing.append(self._loop.create_task(internals_of(self.clerk).stop(closed)))
 
     async def wait_closed(self) -> None:
         """Wait until the shutdown started by `on_failure` has finished."""

@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 from raft.disk.range_heads import first_rows
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import internals_of
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
@@ -192,10 +193,10 @@ class FileGarbageCollector:
             return
         if await clerk.files.names(record.key, file, None):  # c1
             if elapsed:  # it was marked as unreferenced before w4
-                await clerk._internals.set_ttls({key: version}, 0)
+                await internals_of(clerk).set_ttls({key: version}, 0)
             return
         if not elapsed:
-            await clerk._internals.set_ttls({key: version}, UNREFERENCED_MS)
+            await internals_of(clerk).set_ttls({key: version}, UNREFERENCED_MS)
             return
         if elapsed.ms < GRACE_SECONDS * 1000:
             return
@@ -223,14 +224,14 @@ class FileGarbageCollector:
             await clerk.delete(key, if_version=progress.touched)
             log.info("finished deleting the %d chunks of file %s", chunks, file)
         else:
-            await clerk._internals.set_ttls({key: progress.touched}, EXPIRING_MS)
+            await internals_of(clerk).set_ttls({key: progress.touched}, EXPIRING_MS)
 
     async def _expire_chunks(self, file: str, numbers: range) -> int:
         """Set a TTL on the chunks that would last longer, and return how many are gone."""
         clerk, gone, ms = self._clerk(), 0, int(CHUNK_RETENTION_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNK_CONCURRENCY):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNK_CONCURRENCY]]
-            ttl_results = await asyncio.gather(*[clerk._internals.get_ttl(key) for key in keys])
+            ttl_results = await asyncio.gather(*[internals_of(clerk).get_ttl(key) for key in keys])
             gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
             lasting = {
                 key: KeyVersion(0)
@@ -238,5 +239,5 @@ class FileGarbageCollector:
                 if ttl_result.version and (ttl_result.left_ms is None or ttl_result.left_ms > ms)
             }
             if lasting:
-                gone += len(await clerk._internals.set_ttls(lasting, ms))
+                gone += len(await internals_of(clerk).set_ttls(lasting, ms))
         return gone

@@ -35,14 +35,14 @@ from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable, ValueTooLong
 from shardkv.limits import MIB, PAGE_ROWS_MAX
 from shardkv.node.auth.audit import AuditEvent
-from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
 from shardkv.node.error_types import error_row, error_type
 from shardkv.node.grpc_files import GrpcFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.commands import ONCE_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, KeyVersion, Put
 
@@ -190,7 +190,7 @@ class TypedService:
     async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
-        row = await self._clerk.get_living(request.key, timeout=timeout)
+        row = await self._clerk.get_with_ttl(request.key, timeout=timeout)
         await self._ensure_authorized()
         return kv.GetReply(
             found=row.value is not None,
@@ -205,7 +205,7 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
-            result = await self._clerk._internals.write_with_handoff(
+            result = await store_internals(self._clerk).write_with_handoff(
                 request.key, request.value, timeout=timeout
             )
             return kv.PutReply(version=result.version, kept_by=result.kept_by)
@@ -215,7 +215,7 @@ class TypedService:
             ttl=_ttl(request),
             if_version=if_version,
             session=session,
-            once=_idempotency_key(request),
+            idempotency_key=_idempotency_key(request),
             consistency=ALL if request.consistency == kv.ALL else None,
             timeout=timeout,
         )
@@ -230,7 +230,7 @@ class TypedService:
             request.value,
             ttl=_ttl(request),
             session=session,
-            once=_idempotency_key(request),
+            idempotency_key=_idempotency_key(request),
             timeout=timeout,
         )
         return kv.AppendReply(version=version, session=_token(session))
@@ -241,7 +241,7 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, session):
-            result = await self._clerk._internals.write_with_handoff(
+            result = await store_internals(self._clerk).write_with_handoff(
                 request.key, None, timeout=timeout
             )
             return kv.DeleteReply(kept_by=result.kept_by)
@@ -249,7 +249,7 @@ class TypedService:
             request.key,
             if_version=if_version,
             session=session,
-            once=_idempotency_key(request),
+            idempotency_key=_idempotency_key(request),
             consistency=ALL if request.consistency == kv.ALL else None,
             timeout=timeout,
         )
@@ -302,7 +302,7 @@ class TypedService:
         session = self._session(request)
         operations = [_parse_operation(at, one) for at, one in enumerate(request.operations)]
         versions = await self._clerk.batch(
-            operations, session=session, once=_idempotency_key(request), timeout=timeout
+            operations, session=session, idempotency_key=_idempotency_key(request), timeout=timeout
         )
         return kv.BatchReply(versions=versions, session=_token(session))
 
@@ -448,7 +448,7 @@ class TypedService:
 
     @_translate_errors
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
-        ttl_result = await self._clerk._internals.get_ttl(request.key, timeout=timeout)
+        ttl_result = await store_internals(self._clerk).get_ttl(request.key, timeout=timeout)
         await self._ensure_authorized()
         seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
         return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)
@@ -482,7 +482,7 @@ class TypedService:
     async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply:
         found = await read_siblings(self._clerk, request.key, timeout)
         await self._ensure_authorized()
-        values = [found.row.value, *(copy.value for copy in found.copies)]
+        values = [found.row.value, *(sibling.value for sibling in found.copies)]
         if sum(len(value or b"") for value in values) > SNAPSHOT_BYTES_MAX:
             text = (
                 f"the key's sibling values total more than {SNAPSHOT_BYTES_MAX} bytes; use the "
@@ -656,8 +656,10 @@ def _idempotency_key(
     if not request.HasField("request_id"):
         return None
     name = request.request_id.encode()
-    if not 1 <= len(name) <= ONCE_BYTES_MAX:
-        raise InvalidArgument(f"request_id must be 1 to {ONCE_BYTES_MAX} bytes, not {len(name)}")
+    if not 1 <= len(name) <= IDEMPOTENCY_KEY_BYTES_MAX:
+        raise InvalidArgument(
+            f"request_id must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(name)}"
+        )
     return IdempotencyKey.named(name)
 
 

@@ -27,8 +27,8 @@ each estimate, so a large database needs several queries to renew them all.
 """
 
 
-class _Copy(NamedTuple):
-    """A copy of a shard. An estimate does not outlast a transfer, or a shard's absence."""
+class _ShardRange(NamedTuple):
+    """A shard's rows. An estimate does not outlast a transfer, or a shard's absence."""
 
     start: bytes
     end: bytes
@@ -52,7 +52,7 @@ class StoredSizes:
         self._machine = machine
         self._rows = rows if isinstance(rows, SizeEstimator) else None
         self._clock = clock
-        self._estimates: dict[_Copy, _Estimate] = {}
+        self._estimates: dict[_ShardRange, _Estimate] = {}
 
     def latest(self) -> dict[int, int]:
         """Return the bytes of each owned, incoming and outgoing shard.
@@ -61,7 +61,7 @@ class StoredSizes:
         """
         machine = self._machine
         ranges = {
-            shard: _Copy(*machine.row_range(ShardId(shard)), record.phase)
+            shard: _ShardRange(*machine.row_range(ShardId(shard)), record.phase)
             for shard, record in enumerate(machine.status.records)
             if record.phase is not Phase.ABSENT
         }
@@ -72,7 +72,7 @@ class StoredSizes:
         mean = sum(sizes.values()) // len(sizes)
         return {shard: sizes.get(span, mean) for shard, span in ranges.items()}
 
-    def _renew(self, rows: SizeEstimator, ranges: list[_Copy]) -> None:
+    def _renew(self, rows: SizeEstimator, ranges: list[_ShardRange]) -> None:
         """Renew the missing and expired estimates, oldest first, and drop those of other ranges."""
         now, deadline = asyncio.get_running_loop().time(), self._clock() + QUERY_SECONDS_MAX
         known = {span: self._estimates[span] for span in ranges if span in self._estimates}

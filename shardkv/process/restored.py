@@ -11,20 +11,20 @@ from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.node_auth import transport_as_node
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import SAVED_KEYS
-from shardkv.settings.table import NodeConfig
+from shardkv.settings.table import HINTED_HANDOFF_KEY, NodeConfig
 
 
 def inherited_settings(directory: Path) -> dict[str, sources.RawValue]:
     """Return the settings in `node.yaml` that still apply when `--config` replaces that file.
 
     These are the ones that came from the cluster: `restore` writes all of `SAVED_KEYS` there, and
-    `up` and `init` write `keep_writes`.
+    `up` and `init` write the hinted handoff prefixes.
     """
     own = directory / node_directory.SETTINGS_FILE
     if not location_check.is_present(own):
         return {}
     is_restored = location_check.is_present(directory / cluster_file.RESTORED)
-    keys = SAVED_KEYS if is_restored else ("keep_writes",)
+    keys = SAVED_KEYS if is_restored else (HINTED_HANDOFF_KEY,)
     return {key: given for key, given in sources.read_file(own).items() if key in keys}
 
 

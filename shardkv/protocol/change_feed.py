@@ -64,10 +64,10 @@ Shards: TypeAlias = tuple[ShardId, ...]
 
 
 class WatchPosition(NamedTuple):
-    """A watch's position in a set of shards. A `mark` of None means from now on."""
+    """A watch's position in a set of shards. A `seen` of None means from now on."""
 
     shards: Shards
-    mark: ShardPosition | None
+    seen: ShardPosition | None
 
 
 class CaughtUp(NamedTuple):
@@ -115,8 +115,8 @@ class ChangeFeedReply(NamedTuple):
 def encode_feed_request(request: ChangeFeedRequest) -> bytes:
     *head, positions = request
     wire = [
-        (_to_bitmap(shards),) if mark is None else (_to_bitmap(shards), *mark)
-        for shards, mark in positions
+        (_to_bitmap(shards),) if seen is None else (_to_bitmap(shards), *seen)
+        for shards, seen in positions
     ]
     return pack((FORMAT, *head, wire))
 
@@ -124,8 +124,8 @@ def encode_feed_request(request: ChangeFeedRequest) -> bytes:
 def _decode_position(row: Any) -> WatchPosition:
     if type(row) is not list or len(row) not in (1, 3):
         raise BadFrame("a watch position must be [shards] or [shards, epoch, index]")
-    shards, *mark = row
-    return WatchPosition(_decode_shards(shards), _decode_shard_position(mark) if mark else None)
+    shards, *seen = row
+    return WatchPosition(_decode_shards(shards), _decode_shard_position(seen) if seen else None)
 
 
 _decode_shard_position: Final = array(ShardPosition, uint("epoch"), uint("index"))

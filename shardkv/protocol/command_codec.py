@@ -29,8 +29,8 @@ from shardkv.errors import (
 from shardkv.limits import (
     BATCH_OPERATIONS_MAX,
     CHUNK_BYTES_MAX,
+    DETAILS_MAX,
     EXPIRE_SESSIONS_MAX,
-    FACTS_MAX,
     FENCED_KEY_BYTES_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -48,7 +48,7 @@ from shardkv.protocol import (
 )
 from shardkv.protocol.commands import (
     AGE_STEP_MS_MAX,
-    COPY_END,
+    ROW_KEYS_END,
     AbandonTransfer,
     AdvanceShardAge,
     Batch,
@@ -144,10 +144,10 @@ def encode(command: Command) -> bytes:
     if type(command) is Mutation:
         return encode_mutation(*command)
     if type(command) is Batch:
-        shard, session, seq, floor, writes, once = command
+        shard, session, seq, floor, writes, digest = command
         assert all(write.ttl_ms is None for write in writes), "a Batch cannot encode a TTL"
         rows = [write[:4] for write in writes]
-        return _pack((FORMAT, _BATCH, shard, session, seq, floor, rows, once))
+        return _pack((FORMAT, _BATCH, shard, session, seq, floor, rows, digest))
     if type(command) is Chunk:
         return _pack((command.level, _CHUNK, *command[:-1]))
     fields = _FIELDS.get(type(command))
@@ -165,12 +165,12 @@ def encode_mutation(
     key: bytes,
     value: bytes,
     if_version: KeyVersion | None,
-    once: IdempotencyKey | None,
+    idempotency_key: IdempotencyKey | None,
 ) -> bytes:
     """Encode a `Mutation` with these fields, as `encode` does."""
-    if once is None:
+    if idempotency_key is None:
         return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version))
-    return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version, once))
+    return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version, idempotency_key))
 
 
 def decode(data: bytes) -> Command:
@@ -222,11 +222,11 @@ _new: Final = tuple.__new__
 
 
 def _decode_mutation(fields: list[Any]) -> Mutation:
-    once = None
+    digest = None
     if len(fields) != 9:
         if len(fields) != 10:
             raise BadCommand(f"a write must have 9 or 10 fields, got {len(fields)}")
-        once = decode_idempotency_key(fields.pop())
+        digest = decode_idempotency_key(fields.pop())
     _, op, shard, session, seq, floor, key, value, if_version = fields
     # The hot path validates everything in one expression. The code below finds the specific error.
     if (
@@ -242,7 +242,9 @@ def _decode_mutation(fields: list[Any]) -> Mutation:
         and (op != _DELETE or not value)
     ):
         # Bypass the NamedTuple constructor to save a call. All fields were validated above.
-        return _new(Mutation, (_OPS[op], shard, session, seq, floor, key, value, if_version, once))
+        return _new(
+            Mutation, (_OPS[op], shard, session, seq, floor, key, value, if_version, digest)
+        )
     decode_key(key)
     octets("value", value)
     check_value(value)
@@ -258,7 +260,7 @@ def _decode_mutation(fields: list[Any]) -> Mutation:
 
 
 def _decode_batch(fields: list[Any]) -> Batch:
-    shard, session, seq, floor, rows, once = command_fields(fields, "Batch", 6)
+    shard, session, seq, floor, rows, digest = command_fields(fields, "Batch", 6)
     if type(rows) is not list:
         raise BadCommand(f"writes must be an array, got {type(rows).__name__}")
     if len(rows) > BATCH_OPERATIONS_MAX:
@@ -271,7 +273,7 @@ def _decode_batch(fields: list[Any]) -> Batch:
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         writes,
-        None if once is None else decode_idempotency_key(once),
+        None if digest is None else decode_idempotency_key(digest),
     )
 
 
@@ -303,10 +305,10 @@ def _decode_chunk(fields: list[Any]) -> Chunk:
     limit = _ROW_BYTES_MAX if fields[0] < two_phase_codec.OVERSIZE_FORMAT else _PIECE_ROW_BYTES_MAX
     if counter is None:
         rows = _decode_chunk_rows(
-            pairs, cursor, min(next_cursor, COPY_END), limit, allow_absent=False
+            pairs, cursor, min(next_cursor, ROW_KEYS_END), limit, allow_absent=False
         )
     else:  # a change can name any key, including a deleted one
-        rows = _decode_chunk_rows(pairs, b"", COPY_END, limit, allow_absent=True)
+        rows = _decode_chunk_rows(pairs, b"", ROW_KEYS_END, limit, allow_absent=True)
     return Chunk(
         shard_id(shard),
         config_number(number),
@@ -404,7 +406,7 @@ def decode_answer(data: bytes) -> Answer:
         fields = msgpack.unpackb(data, strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadCommand(f"result is not valid msgpack: {error}") from error
-    if type(fields) is not list or not 1 <= len(fields) <= 1 + FACTS_MAX:
+    if type(fields) is not list or not 1 <= len(fields) <= 1 + DETAILS_MAX:
         raise BadCommand("result must be an array of a code and its fields")
     code = _CODES.get(fields[0]) if type(fields[0]) is int else None
     if code is None:

@@ -40,14 +40,14 @@ from shardkv.types import KeyVersion, SessionId, TransferId
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
 
-COPY_END: Final = b"\xff"
+ROW_KEYS_END: Final = b"\xff"
 """A key that sorts after every row key within a shard."""
 COUNTER: Final = Struct(">Q")
 
 
 def changes_cursor(counter: int) -> bytes:
     """Return the cursor of a transfer that has copied all rows and is at change row `counter`."""
-    return COPY_END + COUNTER.pack(counter)
+    return ROW_KEYS_END + COUNTER.pack(counter)
 
 
 ROWS_DONE: Final = changes_cursor(0)
@@ -59,16 +59,16 @@ def cursor_counter(cursor: bytes) -> int | None:
     Raises:
         ValueError: The cursor is malformed.
     """
-    if not cursor.startswith(COPY_END):
+    if not cursor.startswith(ROW_KEYS_END):
         return None
     if len(cursor) != len(ROWS_DONE):
         raise ValueError(f"invalid cursor: {cursor[:16].hex()}")
-    counter: int = COUNTER.unpack_from(cursor, len(COPY_END))[0]
+    counter: int = COUNTER.unpack_from(cursor, len(ROW_KEYS_END))[0]
     return counter
 
 
 TOKEN_BYTES: Final = 16
-ONCE_BYTES_MAX: Final = 255
+IDEMPOTENCY_KEY_BYTES_MAX: Final = 255
 """Maximum length of an idempotency key as supplied by the client."""
 AGE_STEP_MS_MAX: Final = 900 * 1000
 """Maximum time that one `AdvanceShardAge` adds, however long the shard's leader was paused."""
@@ -129,7 +129,7 @@ class Mutation(NamedTuple):
     key: bytes
     value: bytes = b""
     if_version: KeyVersion | None = None
-    once: IdempotencyKey | None = None
+    idempotency_key: IdempotencyKey | None = None
     """The idempotency key that the application supplied, if any (`statemachine/idempotency.py`)."""
 
     @property
@@ -263,7 +263,7 @@ class Batch(NamedTuple):
     seq: int
     floor: int
     writes: tuple[BatchWrite, ...]
-    once: IdempotencyKey | None = None
+    idempotency_key: IdempotencyKey | None = None
 
     @property
     def digest(self) -> bytes:
@@ -379,8 +379,8 @@ class Commit(NamedTuple):
     `shard` is the home shard (coordinator), which holds the client's session and records the
     result. `parts` contains the checks and writes that this log entry itself applies, one part per
     shard with the home shard first. All of those shards belong to one group. `participants` lists,
-    in ascending order, the participant shards that have already received a `Prepare`. `once` is
-    allowed only for a single-shard transaction.
+    in ascending order, the participant shards that have already received a `Prepare`.
+    `idempotency_key` is allowed only for a single-shard transaction.
 
     The `Commit` of a large transaction has no parts, and `participants` includes the home shard.
     """
@@ -391,7 +391,7 @@ class Commit(NamedTuple):
     floor: int
     parts: tuple[Participant, ...]
     participants: tuple[ShardId, ...] = ()
-    once: IdempotencyKey | None = None
+    idempotency_key: IdempotencyKey | None = None
 
     @property
     def id(self) -> TransactionId:

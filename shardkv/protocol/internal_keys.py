@@ -150,8 +150,8 @@ _HAS_INFIX: Final = _regex(b"|".join(_INFIXES)).search
 def are_ordinary(keys: Iterable[bytes]) -> bool:
     """Return True only if no key has a form. This is much cheaper than `form_of` for each key."""
     text = b"".join(keys)
-    marks = (*_RESERVED, *_INFIXES) if _OPEN_BRACE in text else _RESERVED
-    return not any(mark in text for mark in marks)
+    infixes = (*_RESERVED, *_INFIXES) if _OPEN_BRACE in text else _RESERVED
+    return not any(infix in text for infix in infixes)
 
 
 def form_of(key: bytes) -> KeyFormat | None:

@@ -8,12 +8,12 @@ bytes.
 
 =========  ===================================================================
 frame      [format, gid, config number, [operation, ...]], optionally followed by whether the
-           reply must have marks, and [[position, W3C traceparent], ...] for traced operations
+           reply must have epochs, and [[position, W3C traceparent], ...] for traced operations
 operation  key of a Get, as an array [key] | bytes of an encoded client command
            | with `kv.3`, also [key, true]: get the key's remaining TTL
            | with `kv.4`, also [key, true, true]: get its value and remaining TTL
 reply      [format, status, config number, leader or nil, [result, ...]], followed, if the frame
-           requested marks, by the applied index and [epoch of the operation's shard, ...]
+           requested epochs, by the applied index and [epoch of the operation's shard, ...]
 leader     [node ID, client address or ""]
 result     [code, detail, ...] | [200, version, value or nil] | [101 to 105]
            | [110, reason]: permission denied; the operation was not applied
@@ -44,7 +44,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.limits import (
     BATCH_BYTES_MAX,
     BATCH_OPERATIONS_MAX,
-    FACTS_MAX,
+    DETAILS_MAX,
     FRAME_BYTES_MAX,
     FRAME_OPERATIONS_MAX,
     INTEGER_MAX,
@@ -214,8 +214,8 @@ class Frame(NamedTuple):
     gid: GroupId
     config_number: int
     operations: tuple[Operation, ...]
-    marks: bool = False
-    """Whether the reply must include marks for a read session (`causal_tokens.py`)."""
+    wants_epochs: bool = False
+    """Whether the reply must include epochs for a read session (`causal_tokens.py`)."""
     traces: tuple[tuple[int, str], ...] = ()
     """The position in the frame and the W3C `traceparent` of each traced operation."""
     is_urgent: bool = False
@@ -236,7 +236,7 @@ class Reply(NamedTuple):
     results: tuple[Result, ...] = ()
     applied: int = 0
     epochs: tuple[int, ...] = ()
-    """The epoch for each operation, or each part of a transaction, if the frame requested marks."""
+    """The epoch of each operation, or of each part of a transaction, if they were requested."""
 
 
 def encode_frame(
@@ -244,20 +244,20 @@ def encode_frame(
     config_number: int,
     operations: Iterable[Get | GetTtl | GetWithTtl | bytes],
     *,
-    marks: bool = False,
+    wants_epochs: bool = False,
     traces: Sequence[tuple[int, str]] = (),
 ) -> bytes:
     """Encode a frame.
 
     Args:
         operations: Reads, and client commands that are already encoded.
-        marks: Whether the reply must include marks.
+        wants_epochs: Whether the reply must include epochs.
         traces: The position and `traceparent` of at most `TRACES_MAX` operations.
     """
     fields = (FORMAT, gid, config_number, list(operations))
     if traces:
-        return _pack_frame((*fields, marks, traces))
-    return _pack_frame((*fields, True) if marks else fields)
+        return _pack_frame((*fields, wants_epochs, traces))
+    return _pack_frame((*fields, True) if wants_epochs else fields)
 
 
 def decode_frame(body: bytes, method: str = KV) -> Frame:
@@ -272,9 +272,9 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
     try:
         fields = unpack(body, 3, count_max=5)
         gid, config_number, rows = fields[0], fields[1], fields[2]
-        marks = len(fields) > 3 and fields[3]
-        if type(marks) is not bool:
-            raise BadFrame("the marks flag must be a boolean")
+        wants_epochs = len(fields) > 3 and fields[3]
+        if type(wants_epochs) is not bool:
+            raise BadFrame("the epochs flag must be a boolean")
         if type(rows) is not list or not 1 <= len(rows) <= FRAME_OPERATIONS_MAX:
             raise BadFrame(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations")
         if method == KV:
@@ -285,7 +285,7 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
             integer("gid", gid, 0, GID_MAX),
             integer("config number", config_number),
             operations,
-            marks,
+            wants_epochs,
             _decode_traces(fields[4], len(rows)) if len(fields) > 4 else (),
             method in _TTL_METHODS and any(map(_unlocks_keys, operations)),
             method in _TTL_METHODS and any(map(_needs_clock, operations)),
@@ -324,11 +324,11 @@ def encode_reply(reply: Reply) -> bytes:
     return pack((*fields, applied, epochs) if epochs else fields)
 
 
-def decode_reply(body: bytes, marks: int | None = None) -> Reply:
+def decode_reply(body: bytes, epoch_count: int | None = None) -> Reply:
     """Decode and validate a reply.
 
     Args:
-        marks: The expected number of epochs if the reply has any. None means one per operation.
+        epoch_count: The number of epochs to expect, if any. None means one per operation.
 
     Raises:
         BadFrame: The body is not a valid reply of this version.
@@ -344,7 +344,7 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         if len(more) not in (0, 2):
             raise BadFrame("a reply must contain both the applied index and the epochs, or neither")
         applied, epochs = more or (0, [])
-        expected = len(rows) if marks is None else marks
+        expected = len(rows) if epoch_count is None else epoch_count
         if type(epochs) is not list or len(epochs) not in (0, expected):
             raise BadFrame("a reply must contain one epoch for each shard of each operation")
         return Reply(
@@ -425,7 +425,7 @@ def _decode_result(row: Any) -> Result:
         raise BadFrame("a result must be an array that starts with its code")
     number = row[0]
     # Check for a successful write first, because it is the hot path.
-    if number == 0 and len(row) <= 1 + FACTS_MAX:
+    if number == 0 and len(row) <= 1 + DETAILS_MAX:
         details = tuple(row[1:])
         for detail in details:
             if type(detail) is not int or not 0 <= detail <= INTEGER_MAX:
@@ -453,7 +453,7 @@ def _decode_result(row: Any) -> Result:
     if number == DENIED:
         return decode_denied(row)
     code = _CODES.get(number)
-    if code is not None and len(row) <= 1 + FACTS_MAX:
+    if code is not None and len(row) <= 1 + DETAILS_MAX:
         return Answer(code, tuple([integer("detail", detail) for detail in row[1:]]))
     failure = _FAILURE_REASONS.get(number)
     if failure is None or len(row) != 1:

@@ -42,7 +42,7 @@ from shardkv.limits import (
     PAGE_ROWS_MAX,
     VALUE_BYTES_MAX,
 )
-from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.fields import array, blob, flag, group_id, integer, optional, shard_id, uint
 from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
@@ -80,11 +80,11 @@ class ListEntry(NamedTuple):
 
 
 class ShardCursor(NamedTuple):
-    """The start of the page in one shard, and the session's mark for that shard."""
+    """The start of the page in one shard, and the session's position for that shard."""
 
     shard: ShardId
     after: bytes | None
-    mark: ShardPosition
+    position: ShardPosition
 
 
 class ShardPage(NamedTuple):
@@ -128,7 +128,7 @@ def named_tuples(kind: type[T], rows: Iterable[Iterable[object]]) -> tuple[T, ..
 
 def list_fields(frame: ListFrame) -> tuple[object, ...]:
     *head, starts = frame
-    return (FORMAT, *head, [(shard, after, mark[0], mark[1]) for shard, after, mark in starts])
+    return (FORMAT, *head, [(shard, after, at[0], at[1]) for shard, after, at in starts])
 
 
 def encode_list(frame: ListFrame) -> bytes:
@@ -164,8 +164,10 @@ _CURSOR: Final = shard_id, optional(blob("after", KEY_BYTES_MAX)), uint("epoch")
 
 def _decode_cursors(rows: Any) -> tuple[ShardCursor, ...]:
     _check_table("shards", rows, 1, FRAME_OPERATIONS_MAX, *_CURSOR)
-    # A list without a session shares one mark among all its shards.
-    cursors = [(s, after, ShardPosition(e, i) if e or i else NO_MARK) for s, after, e, i in rows]
+    # A list without a session shares one position among all its shards.
+    cursors = [
+        (s, after, ShardPosition(e, i) if e or i else NO_POSITION) for s, after, e, i in rows
+    ]
     return named_tuples(ShardCursor, cursors)
 
 

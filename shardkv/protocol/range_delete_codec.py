@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from shardkv.limits import DELETE_KEYS_MAX, FACTS_MAX, KEY_BYTES_MAX
+from shardkv.limits import DELETE_KEYS_MAX, DETAILS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.commands import Command, DeleteRange
 from shardkv.protocol.fields import (
     array,
@@ -35,7 +35,7 @@ FORMAT: Final = 6
 DEFERRING_FORMAT: Final = 7
 _DELETE_RANGE: Final = 42
 _WORD_BYTES: Final = 7
-assert 3 + KEY_BYTES_MAX // _WORD_BYTES <= FACTS_MAX, "the longest key must fit in a result"
+assert 3 + KEY_BYTES_MAX // _WORD_BYTES <= DETAILS_MAX, "the longest key must fit in a result"
 
 
 class StepResult(NamedTuple):

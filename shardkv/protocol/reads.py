@@ -80,7 +80,7 @@ class KeyRead(NamedTuple):
     """A key to read, and the session's mark for its shard."""
 
     key: bytes
-    mark: ShardPosition
+    position: ShardPosition
 
 
 Result: TypeAlias = ServedRow | Answer | ReadRejection | Denied
@@ -110,7 +110,7 @@ class ReadReply(NamedTuple):
 
 
 def encode_read(frame: ReadFrame) -> bytes:
-    rows = [(key, mark.epoch, mark.index) for key, mark in frame.reads]
+    rows = [(key, position.epoch, position.index) for key, position in frame.reads]
     return pack((FORMAT, frame.gid, frame.config_number, frame.stale, frame.age_ms_max, rows))
 
 

@@ -82,10 +82,10 @@ def commit_format(command: Commit) -> int:
     The command is always encoded in this format, so a group can use it to decide whether every node
     can read the command.
     """
-    home, _, _, _, parts, participants, once = command
+    home, _, _, _, parts, participants, digest = command
     if not parts:
         return LARGE_FORMAT
-    oldest = TWO_PHASE_FORMAT if participants or once is not None else FORMAT
+    oldest = TWO_PHASE_FORMAT if participants or digest is not None else FORMAT
     for shard, _, writes in parts:
         if shard > home:
             oldest = TWO_PHASE_FORMAT
@@ -99,9 +99,9 @@ def commit_format(command: Commit) -> int:
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     """Return the fields to pack for a `Commit`."""
-    shard, session, seq, floor, parts, participants, once = command
+    shard, session, seq, floor, parts, participants, digest = command
     rows = [(part.shard, part.checks, write_rows(part.writes)) for part in parts]
-    return (commit_format(command), COMMIT, shard, session, seq, floor, rows, participants, once)
+    return (commit_format(command), COMMIT, shard, session, seq, floor, rows, participants, digest)
 
 
 def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
@@ -114,14 +114,14 @@ def decode_raise(fields: list[Any]) -> RaiseFeatureLevel:
 
 
 def _decode_commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, rows, participants, once = command_fields(fields, "Commit", 7)
+    home, session, seq, floor, rows, participants, digest = command_fields(fields, "Commit", 7)
     # This is the fast path. The code below handles the other cases and all errors.
     plain = decode_simple_parts(rows)
     if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
-        if fields[0] == FORMAT and participants == [] and once is None:
+        if fields[0] == FORMAT and participants == [] and digest is None:
             return _new(Commit, (home, session, seq, floor, plain, (), None))
-        if fields[0] == TWO_PHASE_FORMAT and participants and once is None:
+        if fields[0] == TWO_PHASE_FORMAT and participants and digest is None:
             others = _decode_participants(participants, [part.shard for part in plain])
             return _new(Commit, (home, session, seq, floor, plain, others, None))
     if type(rows) is not list:
@@ -138,7 +138,7 @@ def _decode_commit(fields: list[Any]) -> Commit:
             "descending order"
         )
     if fields[0] == FORMAT:
-        if participants != [] or once is not None:
+        if participants != [] or digest is not None:
             raise _unsupported("cross-group transaction or idempotency key in format 2")
         if rest and rest[0] > home:
             raise BadCommand("in format 2, the home shard must be the highest shard")
@@ -149,7 +149,7 @@ def _decode_commit(fields: list[Any]) -> Commit:
         integer("floor", floor, 0, seq),
         parts,
         _decode_participants(participants, shards) if participants != [] else (),
-        None if once is None else _decode_once(once, shards, participants),
+        None if digest is None else _decode_commit_key(digest, shards, participants),
     )
     if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 was checked above
         raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
@@ -230,10 +230,10 @@ def _decode_participants(participants: Any, shards: Sequence[ShardId]) -> tuple[
     return tuple(found)
 
 
-def _decode_once(once: Any, shards: Sequence[ShardId], participants: Any) -> IdempotencyKey:
+def _decode_commit_key(digest: Any, shards: Sequence[ShardId], participants: Any) -> IdempotencyKey:
     if len(shards) > 1 or participants:
         raise BadCommand("a transaction with an idempotency key must stay within one shard")
-    return decode_idempotency_key(once)
+    return decode_idempotency_key(digest)
 
 
 def _decode_part(row: Any, version: int) -> Participant:

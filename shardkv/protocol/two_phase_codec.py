@@ -139,8 +139,8 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
 
 
 def _decode_large_commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, parts, participants, once = command_fields(fields, "Commit", 7)
-    if parts != [] or once is not None:
+    home, session, seq, floor, parts, participants, digest = command_fields(fields, "Commit", 7)
+    if parts != [] or digest is not None:
         raise BadCommand("the Commit of a large transaction must have no parts or idempotency key")
     shards = _participants(participants)
     if list(shards) != sorted(set(shards)) or shard_id(home) not in shards:

@@ -45,7 +45,7 @@ from shardkv.redis.keyspace_commands import KeyspaceScanner
 from shardkv.redis.pubsub import Channels
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
 from shardkv.redis.segment_gc import sweep_forever
-from shardkv.redis.store_client import StoreClient
+from shardkv.redis.store_client import StoreClient, internals_of
 from shardkv.redis.subscriber_counts import LocalCounts, SubscriberCounts
 from shardkv.redis.value_cache import CACHE_BYTES_MAX
 from shardkv.redis.waiters import Waiters
@@ -338,7 +338,7 @@ class Accounts:
             try:
                 identity = await account.fetch_identity(_now() - served_at < REMEMBERED_SECONDS)
                 if identity is None:
-                    await account.kv._internals.check_cluster()
+                    await internals_of(account.kv).check_cluster()
                     continue
             except IncompatibleCluster as error:
                 # Clients reconnect, and their new account connects to the new cluster.

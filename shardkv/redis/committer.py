@@ -21,7 +21,7 @@ from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.segment_staging import stage_segments, staged_homes
-from shardkv.redis.store_client import RetryPolicy, StoreClient
+from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import TxnWrite, Version
@@ -52,7 +52,7 @@ class Committer:
         self._clock = clock
         self._cache = cache
         self._backoff = backoff
-        self._message_ids = MessageIdGenerator(kv._internals.rng)
+        self._message_ids = MessageIdGenerator(internals_of(kv).rng)
         self._background_tasks: set[asyncio.Task[None]] = set()
 
     async def commit(
@@ -74,7 +74,7 @@ class Committer:
             returned False.
         """
         kv, name = self._kv, b""
-        if not retry_policy.turn and kv._internals.key_queues.is_contended(
+        if not retry_policy.turn and internals_of(kv).key_queues.is_contended(
             contended_keys(checks, writes)
         ):
             return None, b""

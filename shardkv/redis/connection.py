@@ -70,7 +70,7 @@ from shardkv.redis.server_commands import (
     WHILE_LOADING,
     user_name,
 )
-from shardkv.redis.store_client import for_each_key
+from shardkv.redis.store_client import for_each_key, internals_of
 from shardkv.redis.transaction import FAILED_WATCH, KeyspaceQuery, QueuedCommand, TransactionState
 
 T = TypeVar("T")
@@ -1072,7 +1072,9 @@ class Dispatcher:
         return OK
 
     async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
-        ttl_results, failure = await for_each_key(self._conn.account.kv._internals.get_ttl, names)
+        ttl_results, failure = await for_each_key(
+            internals_of(self._conn.account.kv).get_ttl, names
+        )
         if failure is not None:
             raise failure
         return {name: ttl_result.version for name, ttl_result in ttl_results.items()}

@@ -22,7 +22,7 @@ from zlib import crc32
 from shardkv.errors import CheckFailed, NotANumber
 from shardkv.redis.commands.strings import parse_integer
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.store_client import StoreClient, reject_file_head
+from shardkv.redis.store_client import StoreClient, internals_of, reject_file_head
 from shardkv.transactions import Add, TxnCheck, Value, Version
 from shardkv.types import KEEP
 
@@ -63,7 +63,7 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        retry_policy, expected = self._kv._internals.retry_policy(None), self._expectation(name)
+        retry_policy, expected = internals_of(self._kv).retry_policy(None), self._expectation(name)
         for _ in range(ATTEMPTS):
             if self._time() < expected.contended_until:
                 break
@@ -99,7 +99,7 @@ class Counters:
             expected.generation += 1
 
     async def _read(self, name: bytes, seconds: float) -> int | None:
-        row = reject_file_head(name, await self._kv._internals.read_row(name, seconds))
+        row = reject_file_head(name, await internals_of(self._kv).read_row(name, seconds))
         try:
             return None if row.value is None else parse_integer(row.value)
         except ErrorReply:

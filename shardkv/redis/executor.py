@@ -47,7 +47,7 @@ from shardkv.redis.locked_reads import checks_hold, read_locked
 from shardkv.redis.row_reader import RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.store_client import RetryPolicy, StoreClient, wait_for_turn
+from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of, wait_for_turn
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import TxnWrite
@@ -173,7 +173,7 @@ class CommandExecutor:
                     await writers.block(conflicting_key, retry_policy.remaining)
                 calls = calls if next_calls is None else next_calls()
         finally:
-            self._kv._internals.key_queues.release(retry_policy.turn)
+            internals_of(self._kv).key_queues.release(retry_policy.turn)
             await writers.release()
 
     async def _evaluate(
@@ -254,11 +254,11 @@ class CommandExecutor:
             Unavailable: The deadline has passed.
         """
         if not retry_policy.turn or not set(names) <= set(retry_policy.turn):
-            await wait_for_turn(self._kv._internals.key_queues, names, retry_policy)
+            await wait_for_turn(internals_of(self._kv).key_queues, names, retry_policy)
             return
         retry_policy.next_backoff()
         await asyncio.sleep(
-            self._kv._internals.rng.uniform(0, min(commit_seconds / 2, BACKOFF_SECONDS_MAX))
+            internals_of(self._kv).rng.uniform(0, min(commit_seconds / 2, BACKOFF_SECONDS_MAX))
         )
 
     def _count_lookups(self, calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> None:
@@ -316,7 +316,7 @@ class CommandExecutor:
         seed: float,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run commands that include no script on these rows. See `_run_scripts` for the result."""
-        nonce = self._kv._internals.rng.getrandbits(64)
+        nonce = internals_of(self._kv).rng.getrandbits(64)
         rows = Rows(seen, self._clock(), self.cache.segment, nonce=nonce, seed=seed)
         try:
             return rows.run_result(execute_calls(calls, rows), watched or {}), None
@@ -326,11 +326,11 @@ class CommandExecutor:
     @property
     def timeout(self) -> float:
         """The number of seconds after which a run gives up."""
-        return self._kv._internals.engine.resolve_timeout(None)
+        return internals_of(self._kv).engine.resolve_timeout(None)
 
     def new_retry_policy(self) -> RetryPolicy:
         """Return the policy of a run that starts now. Large runs extend its time limit."""
-        return self._kv._internals.retry_policy(None)
+        return internals_of(self._kv).retry_policy(None)
 
     async def close(self) -> None:
         await self._committer.close()

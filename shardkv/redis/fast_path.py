@@ -24,7 +24,7 @@ from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
 from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.outages import STORE_CALL_SECONDS, Deadline
-from shardkv.redis.store_client import StoreClient
+from shardkv.redis.store_client import StoreClient, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Append, Delete
@@ -64,24 +64,26 @@ def start_command(
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
-            ttl_result = kv._internals.start_get_ttl(name)
+            ttl_result = internals_of(kv).start_get_ttl(name)
             return PendingCall(
                 ttl_result,
                 lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
         if cached is not None:
             return PendingCall(
-                kv._internals.start_get_ttl(name),
+                internals_of(kv).start_get_ttl(name),
                 lambda ttl_result: _reply_from_cache(call, name, ttl_result, clock, cache),
             )
         return PendingCall(
-            kv._internals.start_get(name),
+            internals_of(kv).start_get(name),
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name != "set" or len(call.args) != 2:
         pending = _start_write(kv, call, name, clock, counters)
     else:
-        pending = PendingCall(kv._internals.start_put(name, checked_value(call.args[1])), _ok_reply)
+        pending = PendingCall(
+            internals_of(kv).start_put(name, checked_value(call.args[1])), _ok_reply
+        )
     if pending is not None:
         cache.pop(name)  # The write makes the entry stale.
     return pending
@@ -91,7 +93,7 @@ def start_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | 
     """Start a `GET` more cheaply than `start_command`, or return None if that must be used."""
     if cache.get(name) is not None or name in cache.large:
         return None
-    return PendingCall(kv._internals.start_get(name), _string_reply)
+    return PendingCall(internals_of(kv).start_get(name), _string_reply)
 
 
 def _string_reply(row: TtlRow) -> Reply:
@@ -184,9 +186,9 @@ async def _expire(kv: StoreClient, name: bytes, ttl: float) -> bool:
 
 async def _write_if_exists(kv: StoreClient, write: TxnWrite) -> bool:
     """Apply a write and return True, unless its key does not exist or has expired."""
-    retry_policy = kv._internals.retry_policy(None)
+    retry_policy = internals_of(kv).retry_policy(None)
     # The query makes the store remove a key whose TTL has elapsed, which the check would not do.
-    if not (await kv._internals.get_ttl(write.key, timeout=retry_policy.remaining)).version:
+    if not (await internals_of(kv).get_ttl(write.key, timeout=retry_policy.remaining)).version:
         return False
     try:
         await Deadline(retry_policy.remaining).run(

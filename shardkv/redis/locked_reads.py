@@ -12,7 +12,7 @@ from typing import Final
 from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
-from shardkv.redis.store_client import RetryPolicy, StoreClient, to_bytes
+from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of, to_bytes
 from shardkv.transactions import Version
 
 LOCKED_SECONDS_MAX: Final = 30.0
@@ -50,7 +50,7 @@ async def read_locked(
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
         seconds = min(retry_policy.remaining, LOCKED_SECONDS_MAX)
-        await kv._internals.read_locked(exists, attempt, timeout=seconds)
+        await internals_of(kv).read_locked(exists, attempt, timeout=seconds)
         if refusals:
             raise refusals[0]
         return rows

@@ -35,7 +35,7 @@ from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
-from shardkv.redis.store_client import StoreClient
+from shardkv.redis.store_client import StoreClient, internals_of
 from shardkv.redis.subscriber_counts import LocalCounts, Registrar, TopicCounts
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
@@ -368,7 +368,7 @@ class Channels:
         found, size = [], 0
         for at in range(0, len(missed), CAUGHT_UP_AT_ONCE):
             some = missed[at : at + CAUGHT_UP_AT_ONCE]
-            rows = await asyncio.gather(*[self._kv._internals.read_row(key) for _, key in some])
+            rows = await asyncio.gather(*[internals_of(self._kv).read_row(key) for _, key in some])
             for (topic, key), (value, _) in zip(some, rows, strict=True):
                 if (text := decode_message(value)) is not None:
                     found.append(_message_push(topic, channel_of(key), text))

@@ -13,7 +13,7 @@ from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow
 from shardkv.redis.data.values import Segment
-from shardkv.redis.store_client import RetryPolicy, StoreClient, for_each_key
+from shardkv.redis.store_client import RetryPolicy, StoreClient, for_each_key, internals_of
 from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import ValueCache
 
@@ -87,7 +87,7 @@ class RowReader:
         being read needs this call first.
         """
         _, failure = await for_each_key(
-            lambda name: self._kv._internals.get_ttl(name, timeout=retry_policy.remaining), names
+            lambda name: internals_of(self._kv).get_ttl(name, timeout=retry_policy.remaining), names
         )
         if failure is not None:
             raise failure
@@ -122,13 +122,13 @@ class RowReader:
             entry = self._cache.pop(name)
             known = None if entry is None else entry.row
         if known is not None and not is_plain:
-            ttl = await self._kv._internals.get_ttl(name, timeout=retry_policy.remaining)
+            ttl = await internals_of(self._kv).get_ttl(name, timeout=retry_policy.remaining)
             if ttl.version == known.version:
                 return known._replace(ttl_ms=ttl.left_ms)
         try:
             row = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
         except IsAFile:
-            return ReadRow(*await self._kv._internals.start_get(name))
+            return ReadRow(*await internals_of(self._kv).start_get(name))
         self._cache.large.update(name, row.value)
         ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:
@@ -146,7 +146,7 @@ class RowReader:
         data, version = None, 0
         if not is_plain:
             with suppress(TooStale):
-                data, version = await self._kv._internals.read_stale_row(
+                data, version = await internals_of(self._kv).read_stale_row(
                     name, retry_policy.remaining
                 )
         if data is None:

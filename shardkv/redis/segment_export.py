@@ -15,7 +15,7 @@ from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable_segments
-from shardkv.redis.store_client import ExportSource, RowToExport
+from shardkv.redis.store_client import ExportSource, RowToExport, internals_of
 from shardkv.util.text import quoted
 
 ATTEMPTS: Final = 100
@@ -52,7 +52,8 @@ class SegmentExporter:
             if value.owner != row.key:  # The head is malformed, or was copied from another key.
                 self.damaged += 1
                 return
-            numbers = await reachable_segments(self._kv, value, branches.setdefault(value.home, {}))
+            known = branches.setdefault(value.home, {})
+            numbers = await reachable_segments(internals_of(self._kv), value, known)
             names = {segment_key(value.home, number) for number in numbers or ()}
             async for segment in self._read(sorted(names - exported)):
                 exported.add(segment.key)
@@ -78,7 +79,7 @@ class SegmentExporter:
         """Yield those of the segments that still exist."""
         for at in range(0, len(names), READ_AT_ONCE):
             some = names[at : at + READ_AT_ONCE]
-            rows = await asyncio.gather(*map(self._kv._internals.read_row, some))
+            rows = await asyncio.gather(*map(internals_of(self._kv).read_row, some))
             for name, (data, version) in zip(some, rows, strict=True):
                 if data is not None and not is_head(data):
                     yield ListEntry(name, version, data)

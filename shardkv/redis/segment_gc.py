@@ -38,7 +38,13 @@ from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value
-from shardkv.redis.store_client import ExportSource, StoreClient, reject_file_head
+from shardkv.redis.store_client import (
+    ExportInternals,
+    StoreClient,
+    StoreInternals,
+    internals_of,
+    reject_file_head,
+)
 from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.redis")
@@ -59,7 +65,7 @@ async def sweep_forever(kv: StoreClient) -> None:
     One gateway in the cluster sweeps each hour, as a user who may write every key.
     """
     while True:
-        await asyncio.sleep(kv._internals.rng.uniform(0.5, 1) * RECHECK_SECONDS)
+        await asyncio.sleep(internals_of(kv).rng.uniform(0.5, 1) * RECHECK_SECONDS)
         try:
             if not await can_list(kv, b"{"):  # Claiming the sweep would block other gateways.
                 continue
@@ -84,7 +90,7 @@ async def sweep(kv: StoreClient, prefix: bytes) -> None:
 async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:
-        async for _ in kv._internals.list_stored(prefix, limit=1):
+        async for _ in internals_of(kv).list_stored(prefix, limit=1):
             pass
     except PermissionDenied:
         return False
@@ -103,13 +109,13 @@ async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes
     A home that is itself the only garbage has no orphans.
     """
     listed: dict[bytes, list[bytes]] = {}
-    async for row in kv._internals.list_stored(prefix):
+    async for row in internals_of(kv).list_stored(prefix):
         if (found := parse_segment_key(row.key)) is not None:
             listed.setdefault(found[0], []).append(row.key)
     orphans = {}
     for home, names in listed.items():
         with _skip_on_error(home):
-            owner, _ = reject_file_head(home, await kv._internals.read_row(home))
+            owner, _ = reject_file_head(home, await internals_of(kv).read_row(home))
             unused = await _unreferenced_keys(kv, home, owner, names)
             segments = await _verified_segments(kv, [name for name in unused if name != home])
             if segments or (home in unused and is_home_of(home, owner or b"")):
@@ -131,7 +137,7 @@ async def _verified_segments(kv: StoreClient, names: Sequence[bytes]) -> dict[by
     found = {}
     for at in range(0, len(names), READ_AT_ONCE):
         some = names[at : at + READ_AT_ONCE]
-        rows = await asyncio.gather(*map(kv._internals.read_row, some))
+        rows = await asyncio.gather(*map(internals_of(kv).read_row, some))
         for name, (data, version) in zip(some, rows, strict=True):
             if decode_segment(data) is not None:
                 found[name] = int(version)
@@ -141,7 +147,7 @@ async def _verified_segments(kv: StoreClient, names: Sequence[bytes]) -> dict[by
 async def _collect(kv: StoreClient, home: bytes, suspects: Mapping[bytes, int]) -> None:
     """Take steps 2 to 4 for one result of `find_orphans`."""
     with _skip_on_error(home):
-        owner, version = reject_file_head(home, await kv._internals.read_row(home))
+        owner, version = reject_file_head(home, await internals_of(kv).read_row(home))
         if owner is not None:
             version = await kv.put(home, owner, if_version=version)
         unused = await _unreferenced_keys(kv, home, owner, [home, *suspects])
@@ -180,7 +186,7 @@ async def _unreferenced_keys(
             return []
         if value is None or value.home != home:
             return list(names)
-        if (numbers := await reachable_segments(kv, value, branches)) is not None:
+        if (numbers := await reachable_segments(internals_of(kv), value, branches)) is not None:
             used = {home, *[segment_key(home, number) for number in numbers]}
             return [name for name in names if name not in used]
     return []
@@ -188,12 +194,12 @@ async def _unreferenced_keys(
 
 async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
     """Return the collection at a key, or None if the key holds none."""
-    value = decode_value((await kv._internals.read_row(name)).value or b"") if name else None
+    value = decode_value((await internals_of(kv).read_row(name)).value or b"") if name else None
     return value if isinstance(value, Value) else None
 
 
 async def reachable_segments(
-    kv: StoreClient | ExportSource, value: Value, branches: Branches
+    internals: StoreInternals | ExportInternals, value: Value, branches: Branches
 ) -> set[int] | None:
     """Return the numbers of a value's segments, or None if a branch is missing."""
     found: set[int] = set()
@@ -205,7 +211,7 @@ async def reachable_segments(
             for at in range(0, len(unread), DELETED_AT_ONCE):
                 some = unread[at : at + DELETED_AT_ONCE]
                 names = [segment_key(value.home, number) for number in some]
-                rows = await asyncio.gather(*map(kv._internals.read_row, names))
+                rows = await asyncio.gather(*map(internals.read_row, names))
                 for number, (data, _) in zip(some, rows, strict=True):
                     if isinstance(node := decode_segment(data), Branch):
                         branches[number] = [c.number for c in node.children if c.number is not None]

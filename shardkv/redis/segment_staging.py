@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.redis_segments import parse_segment_key
-from shardkv.redis.store_client import RetryPolicy, StoreClient
+from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of
 from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Put
 
@@ -52,7 +52,7 @@ async def stage_segments(
                 versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.remaining)
             version = (
                 versions.get(home)
-                or (await kv._internals.get_ttl(home, timeout=retry_policy.remaining)).version
+                or (await internals_of(kv).get_ttl(home, timeout=retry_policy.remaining)).version
             )
             checks.append(Version(home, version))
         for some in _split_into_rounds(segments):

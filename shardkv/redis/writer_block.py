@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.errors import ShardKVError
-from shardkv.redis.store_client import StoreClient
+from shardkv.redis.store_client import StoreClient, internals_of
 
 log = logging.getLogger("shardkv.redis")
 BLOCK_SECONDS_MAX: Final = 2.0
@@ -55,7 +55,7 @@ class WriterBlock:
             released.set()
 
         try:
-            await self._kv._internals.read_locked(self._names, wait, timeout=seconds)
+            await internals_of(self._kv).read_locked(self._names, wait, timeout=seconds)
         except ShardKVError as error:  # For example, a key has been deleted.
             log.debug("could not block the writers of a contended key: %s", error)
             self._names = {}

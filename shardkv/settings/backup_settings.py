@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from shardkv.settings.table import TABLE, NodeConfig
+from shardkv.settings.table import HINTED_HANDOFF_KEY, TABLE, NodeConfig
 from shardkv.settings.values import EVERY_KEY
 
 SAVED_KEYS: Final = (
-    "keep_writes",
+    HINTED_HANDOFF_KEY,
     "write_quorum",
     "rights_age_max_seconds",
     "http_actions",
@@ -54,13 +54,13 @@ def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     limit on stale permissions. The other settings constrain each other, so they are taken together
     from the largest set of nodes that agree on them.
     """
-    merged_separately = ("keep_writes", "write_quorum", "rights_age_max_seconds")
+    merged_separately = (HINTED_HANDOFF_KEY, "write_quorum", "rights_age_max_seconds")
     votes = Counter(
         tuple(sorted(i for i in node.items() if i[0] not in merged_separately)) for node in nodes
     )
     found = dict(votes.most_common(1)[0][0]) if votes else {}
-    if prefixes := {prefix for node in nodes for prefix in node.get("keep_writes", ())}:
-        found["keep_writes"] = tuple(sorted(prefixes))
+    if prefixes := {prefix for node in nodes for prefix in node.get(HINTED_HANDOFF_KEY, ())}:
+        found[HINTED_HANDOFF_KEY] = tuple(sorted(prefixes))
     if quorums := [quorum for node in nodes for quorum in node.get("write_quorum", ())]:
         found["write_quorum"] = (max(quorums, key=int),)
     if ages := [age for node in nodes for age in node.get("rights_age_max_seconds", ())]:

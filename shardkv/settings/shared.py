@@ -12,7 +12,7 @@ from typing import Final
 from raft import file_checks
 from shardkv.settings import sources
 from shardkv.settings.sources import Settings, variable
-from shardkv.settings.table import ConfigError
+from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError
 from shardkv.util.output_files import is_stream
 
 PER_NODE_KEYS: Final = ("client", "peer", "http", "seeds", "shards")
@@ -99,7 +99,7 @@ def check_shareable(
         flags={"node": "n1", **(flags or {})}, environment=environment, file=shared
     )
     # These two are stored in each node.yaml, which the nodes' other sources would override.
-    for key, given in (("shards", in_file), ("keep_writes", in_file | in_environment)):
+    for key, given in (("shards", in_file), (HINTED_HANDOFF_KEY, in_file | in_environment)):
         if key in given and not sources.matches_config(given[key], key, settings.config):
             raise ConfigError(
                 f"{given[key].where} conflicts with the value in the {settings.origins[key]}; "

@@ -232,7 +232,7 @@ class NodeConfig:
         "does not need a snapshot. Limited to what fits in half of raft_log_bytes_max",
             default=2_000, low=0, high=10_000_000)
     )  # fmt: skip
-    # Users know this setting as hinted_handoff_prefixes; see `RENAMED`.
+    # The field has the setting's stored key (see `RENAMED`). Read `hinted_handoff_prefixes`.
     keep_writes: tuple[str, ...] = _key(
         Key(PREFIXES, "key prefixes for hinted handoff (* for all keys). Without a quorum, this "
         "node stores writes with consistency one on its own disk and delivers them later. "
@@ -368,7 +368,7 @@ class NodeConfig:
             f"hinted_handoff_prefixes (keep_writes) takes key prefixes, so {quoted(prefix)} "
             "selects the keys that start with that text. Use * for every key, or remove the "
             "setting for none"
-            for prefix in self.keep_writes
+            for prefix in self.hinted_handoff_prefixes
             if len(prefix) > 1 and boolean(prefix) is not None
         ]
         if self.election_min_ms < 5 * self.heartbeat_ms:
@@ -377,6 +377,10 @@ class NodeConfig:
                 f"heartbeat_ms ({self.heartbeat_ms})"
             )
         return warnings
+
+    @property
+    def hinted_handoff_prefixes(self) -> tuple[str, ...]:
+        return self.keep_writes
 
     @property
     def tls(self) -> bool:
@@ -415,7 +419,8 @@ TABLE: Final[Mapping[str, Key]] = {
     field.name: field.metadata["key"] for field in dataclasses.fields(NodeConfig)
 }
 
-RENAMED: Final[Mapping[str, str]] = {"keep_writes": "hinted_handoff_prefixes"}
+HINTED_HANDOFF_KEY: Final = "keep_writes"
+RENAMED: Final[Mapping[str, str]] = {HINTED_HANDOFF_KEY: "hinted_handoff_prefixes"}
 """The current names of settings that were renamed, by their keys in `TABLE`.
 
 Help shows the current name, and every source accepts both. The key stays the original name, because

@@ -8,7 +8,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from shardkv.limits import COPY_BYTES_PER_SECOND
+from shardkv.limits import TRANSFER_BYTES_PER_SECOND
 
 BACKOFF_SECONDS_MIN: Final = 0.02
 BACKOFF_SECONDS_MAX: Final = 0.25
@@ -46,7 +46,7 @@ class Backoff:
 class RateLimit:
     """A byte rate limit that all incoming shard transfers on one node share."""
 
-    def __init__(self, bytes_per_second: float = COPY_BYTES_PER_SECOND) -> None:
+    def __init__(self, bytes_per_second: float = TRANSFER_BYTES_PER_SECOND) -> None:
         self._rate = bytes_per_second
         self.charged_bytes = 0  # total bytes charged
         self._free_at = 0.0  # the loop time at which the bytes charged so far are paid off

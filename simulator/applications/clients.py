@@ -18,6 +18,7 @@ from shardctrler.client import ControllerClient
 from shardkv import sync
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.client.engine.arguments import positive_seconds
+from shardkv.client.internals import internals_of
 from shardkv.client.loop_thread import LoopThread
 from shardkv.errors import Closed
 from simulator.applications.processes import NotSimulated, Process, current_process, find_process
@@ -38,10 +39,10 @@ def _new_clerk(process: Process, transport: Any, timeout: float) -> Clerk:
     clerk = Clerk(transport, controller, rng=rng, timeout=timeout, nodes=nodes)
 
     async def close() -> None:
-        await clerk._internals.stop()
+        await internals_of(clerk).stop()
         await controller.close()
 
-    clerk._internals.set_close_callback(close)
+    internals_of(clerk).set_close_callback(close)
     return clerk
 
 
@@ -87,7 +88,7 @@ class _SharedClerk(Clerk):
 async def connected(timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Clerk]:
     """Open an asyncio client in the current process."""
     clerk = _SharedClerk(positive_seconds(timeout))
-    close = clerk._internals.close_callback
+    close = internals_of(clerk).close_callback
     assert close is not None
     try:
         yield clerk

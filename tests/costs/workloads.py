@@ -54,7 +54,9 @@ async def put_and_delete(on: Setting) -> None:
 
 
 async def put_once(on: Setting) -> None:
-    await on.kv.put(on.key, VALUE, once=f"request {asyncio.get_running_loop().time():.6f}")
+    await on.kv.put(
+        on.key, VALUE, idempotency_key=f"request {asyncio.get_running_loop().time():.6f}"
+    )
 
 
 async def swap(kv: Clerk, one: str, other: str) -> None:

@@ -265,7 +265,13 @@ STORE: tuple[store.Command, ...] = (
     store.Chunk(ShardId(3), ConfigNumber(3), 12, ROWS_DONE, changes_cursor(2), ((b"a", None),)),
     store.Batch(ShardId(3), 7, 2, 1, (store.BatchWrite(store.Op.PUT, b"key", b"value", 4),)),
     store.Mutation(
-        store.Op.PUT, ShardId(3), 7, 2, 1, b"key", once=IdempotencyKey(bytes(TOKEN_BYTES))
+        store.Op.PUT,
+        ShardId(3),
+        7,
+        2,
+        1,
+        b"key",
+        idempotency_key=IdempotencyKey(bytes(TOKEN_BYTES)),
     ),
     store.Install(ShardId(3), ConfigNumber(3), 12, 5),
     store.Freeze(ShardId(3), ConfigNumber(3), 12),
@@ -321,7 +327,7 @@ STORE: tuple[store.Command, ...] = (
         6,
         4,
         (store.Participant(ShardId(3), (), (store.Addition(b"stock", 1),)),),
-        once=IdempotencyKey(bytes(TOKEN_BYTES)),
+        idempotency_key=IdempotencyKey(bytes(TOKEN_BYTES)),
     ),
     store.Finish(ShardId(1), TRANSACTION, True),
     store.ResolveOutcome(*TRANSACTION, 4),
@@ -419,7 +425,7 @@ def samples() -> dict[str, Sample]:
     within_a_group = next(each for each in STORE if isinstance(each, store.Commit))
     transaction = encode(within_a_group)
     found["wire: client frame of transactions"] = (
-        kv.encode_frame(G1, 3, [transaction], marks=True),
+        kv.encode_frame(G1, 3, [transaction], wants_epochs=True),
         lambda raw: kv.decode_frame(raw, kv.KV_2).operations,
         (kv.Proposal(transaction, within_a_group),),
     )

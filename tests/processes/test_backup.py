@@ -205,7 +205,7 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
 
     async def before() -> int:
         opened = await ask(cluster, OpenSession(shard))
-        named = append(opened.details[0], 1, b"one ")._replace(once=name)
+        named = append(opened.details[0], 1, b"one ")._replace(idempotency_key=name)
         assert (await ask(cluster, named)).code is Code.OK
         return opened.details[0]
 
@@ -220,7 +220,9 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
         assert (await ask(new, append(late, 1, b"lost "))).code is Code.SESSION_EXPIRED
         other = (await ask(new, OpenSession(shard))).details[0]
         assert other > late + 2**31
-        assert (await ask(new, append(other, 1, b"one ")._replace(once=name))).details == (1,)
+        assert (
+            await ask(new, append(other, 1, b"one ")._replace(idempotency_key=name))
+        ).details == (1,)
         assert (await ask(new, append(old, 2, b"two "))).code is Code.OK
         async with aio.connect(new.endpoints) as kv:
             assert await kv.get(key) == b"one two "

@@ -288,7 +288,9 @@ def test_batch_limits_are_enforced_on_client_and_server(cluster: Cluster) -> Non
                     ),
                 ]
                 with pytest.raises(InvalidArgument, match="idempotency key must stay within one"):
-                    await clerk.batch([Put(tagged[0], b"v"), Put(elsewhere, b"v")], once="a name")
+                    await clerk.batch(
+                        [Put(tagged[0], b"v"), Put(elsewhere, b"v")], idempotency_key="a name"
+                    )
                 for wrong, rule in wrongs:
                     watch = Stopwatch()
                     with pytest.raises(InvalidArgument, match=rule):

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.diagnosis.survey import call_all
-from shardkv.group.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, parse_copy_key
+from shardkv.group.statemachine.rows import DATA, DATA_KEY_BYTES, GENERATIONS, parse_prefix
 from shardkv.protocol.alarms import ALARMS, Alarms
 from tests.support.processes import Cluster, run, running, wait_for
 
@@ -28,11 +28,11 @@ async def alter(directory: Path, gid: GroupId) -> int:
     opened = await node_directory.open_databases(directory, node_directory.identity(directory))
     try:
         data = ReplicaData(opened.data_disk, gid)
-        for key, row in data.range(*COPIES):
+        for key, row in data.range(*GENERATIONS):
             if key[DATA_KEY_BYTES - 1 : DATA_KEY_BYTES] == DATA:
                 data.commit([(key, row[:-1] + b"?")], data.applied, None)
                 await data.flush()
-                return int(parse_copy_key(key)[0])
+                return int(parse_prefix(key)[0])
         raise AssertionError("the tables hold no key yet")
     finally:
         await opened.close()

@@ -64,7 +64,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     "DEL counts an expired key": (
         Edit(
             "shardkv.redis.fast_path",
-            "if not (await kv._internals.get_ttl(write.key, timeout=retry_policy.remaining))"
+            "if not (await internals_of(kv).get_ttl(write.key, timeout=retry_policy.remaining))"
             ".version:",
             "if False:",
         ),

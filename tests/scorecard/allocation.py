@@ -12,9 +12,11 @@ STORED_PLANS = tests(
 
 
 def ignore_fault_tolerance(patch: pytest.MonkeyPatch) -> None:
-    Edit("shardkv.cluster.healing.group_count", "max([growth.copies, *sizes])", "growth.copies")(
-        patch
-    )
+    Edit(
+        "shardkv.cluster.healing.group_count",
+        "max([growth.replication_factor, *sizes])",
+        "growth.replication_factor",
+    )(patch)
     patch.setattr(FaultTolerance, "covers_nodes", lambda self, other: True)
     patch.setattr(FaultTolerance, "covers", lambda self, other: True)
 

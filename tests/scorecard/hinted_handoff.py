@@ -4,7 +4,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests
 
 KEEPER, WRITES = "shardkv.node.hinted_handoff.queue", "shardkv.node.hinted_handoff.writes"
-COPIES, VIEW = "shardkv.client.siblings", "shardkv.node.hinted_handoff.view"
+SIBLINGS, VIEW = "shardkv.client.siblings", "shardkv.node.hinted_handoff.view"
 OWN, MACHINE = "shardkv.client.own_writes", "shardkv.group.statemachine.store_machine"
 SCENARIOS = "tests/simulation/test_hinted_handoff.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"
@@ -48,10 +48,11 @@ def rows() -> list[Row]:
                 "self._track,"), ("test",),
             tests(SCENARIOS + "isolated_node_keeps_keys_and_hints_across_restart")),
         Row("M10", "a merge deletes a sibling that has changed since it was read",
-            Edit(COPIES, "checks.append(Version(copy.key, copy.version))", "pass"), ("test",),
+            Edit(SIBLINGS, "checks.append(Version(sibling.key, sibling.version))", "pass"),
+            ("test",),
             tests(MERGING)),
         Row("M11", "a merge deletes keys that are not siblings of its key",
-            Edit(COPIES, " or original_of(copy.key) != key", ""), ("test",), tests(MERGING)),
+            Edit(SIBLINGS, " or original_of(sibling.key) != key", ""), ("test",), tests(MERGING)),
         Row("M12", "a node forgets its own write before its replica has applied it",
             Edit(VIEW, "return found.or_newer(self._recent.get(key))", "return found"),
             ("test",), tests(SCENARIOS + "node_reads_its_recent_write_while_its_replica_lags")),

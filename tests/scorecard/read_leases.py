@@ -127,7 +127,7 @@ _ROWS = (
     ),
     (
         "A62", "the store's own reads rely on the lease", USERS + "[file_gc]",
-        Edit("shardkv.group.server.group", " and not frame.marks", ""),
+        Edit("shardkv.group.server.group", " and not frame.wants_epochs", ""),
     ),
     (
         "A63", "a snapshot across groups relies on the lease", USERS + "[locked_snapshot]",

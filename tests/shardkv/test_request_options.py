@@ -316,9 +316,9 @@ def session_keeps_its_marks_and_covers_the_request(case: Case) -> None:
 
     returned = ReadSession(token=case.send(session=given.token, **selection).session)
 
-    assert returned.mark(unrelated) == given.mark(unrelated)
-    assert returned.mark(shard) >= written.mark(shard)
-    assert returned.mark(shard) > written.mark(shard) or case.operation in READS.split()
+    assert returned.position(unrelated) == given.position(unrelated)
+    assert returned.position(shard) >= written.position(shard)
+    assert returned.position(shard) > written.position(shard) or case.operation in READS.split()
 
 
 @check(

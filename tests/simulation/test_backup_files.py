@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardkv.client.recipes.files import Files
 from shardkv.cluster.backup.create import BackupCreator, ConsistentCut
-from shardkv.group.statemachine.rows import COPIES, DATA_KEY_BYTES
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, GENERATIONS
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
 from shardkv.util.backoff import RateLimit
 from tests.support.memory_backups import MemorySink
@@ -27,7 +27,7 @@ def files_in(cut: ConsistentCut, memory: MemorySink) -> int:
         key[DATA_KEY_BYTES:]
         for gid in cut.groups
         if gid
-        for key, _ in memory.rows(gid).range(*COPIES)
+        for key, _ in memory.rows(gid).range(*GENERATIONS)
         if key[DATA_KEY_BYTES - 1 : DATA_KEY_BYTES] == TTL_ENTRY
     }
     heads = [decode_head(value) for value in kept.values() if is_head(value)]

@@ -37,7 +37,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import kv
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
 from shardkv.protocol.files import HEAD
@@ -364,7 +364,7 @@ def test_ttls_and_sessions_apply_to_every_key(
         await writer.put_many(VALUES, ttl=100, session=session)
         await writer.put_many(VALUES, ttl=KEEP)
         assert all(90 < (left or 0) <= 100 for left in [await writer.remaining(k) for k in VALUES])
-        assert all(session.mark(shard_of(key)) != NO_MARK for key in VALUES)
+        assert all(session.position(shard_of(key)) != NO_POSITION for key in VALUES)
 
         rows = [
             {"key": f"web/{n}", "value": "v", "ttl": n % 2 * n * 10 or None} for n in range(100)

@@ -28,7 +28,7 @@ from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import SESSIONS
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol.commands import COPY_END, Install, Mutation
+from shardkv.protocol.commands import ROW_KEYS_END, Install, Mutation
 from shardkv.protocol.migration import TakeoverReply
 from shardkv.types import Answer
 from simulator.cluster import SimCluster
@@ -257,7 +257,7 @@ def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.Monke
     def forgetful(machine: StoreMachine, held: HeldShard, install: Install, rows: Rows) -> Answer:
         answer = original(machine, held, install, rows)
         prefix = machine.shards[install.shard].prefix + SESSIONS
-        for key, _ in list(rows.range(prefix, prefix + COPY_END)):
+        for key, _ in list(rows.range(prefix, prefix + ROW_KEYS_END)):
             rows.delete(key)
         return answer
 

@@ -84,7 +84,7 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
                 await f.write(data)
             reader.seek(0)
             assert await reader.read() == data
-            await kv.put("named", str(step), once=f"request {step}", timeout=10.0)
+            await kv.put("named", str(step), idempotency_key=f"request {step}", timeout=10.0)
             if step % 8 == 7:  # more often than the session timeout
                 await patient.append("n", "x", timeout=10.0)
             dying, _ = cluster.client()

@@ -66,7 +66,7 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
             here.put("cart/7", "1", timeout=1),
             here.put("cart/7", "1", consistency="one", if_version=1, timeout=1),
             here.put("cart/7", "1", consistency="one", ttl=5, timeout=1),
-            here.delete("cart/7", consistency="one", once="a", timeout=1),
+            here.delete("cart/7", consistency="one", idempotency_key="a", timeout=1),
         ):
             with pytest.raises(Unavailable):
                 await write

@@ -165,7 +165,7 @@ def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyP
 
 def test_forgotten_idempotency_key_breaks_c3(monkeypatch: pytest.MonkeyPatch) -> None:
     """The retry comes from a different session, so session deduplication cannot catch it."""
-    monkeypatch.setattr(IdempotencyTable, "lookup", lambda self, once, digest: None)
+    monkeypatch.setattr(IdempotencyTable, "lookup", lambda self, idempotency_key, digest: None)
 
     assert until_broken(range(2), SMALL) == "C3"
 
@@ -177,7 +177,11 @@ def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) ->
     """
 
     async def broken(
-        clerk: Clerk, batch: Sequence[Any], *, once: IdempotencyKey | None, timeout: float
+        clerk: Clerk,
+        batch: Sequence[Any],
+        *,
+        idempotency_key: IdempotencyKey | None,
+        timeout: float,
     ) -> list[int]:
         versions = []
         for one in batch:

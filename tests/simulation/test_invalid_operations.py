@@ -14,7 +14,7 @@ from shardkv.consistency import reading
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.group.server import invalid_operations
 from shardkv.protocol import kv, reads
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.types import KEEP, Answer, Code, KeyVersion
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.redis_cluster import Error, World, run_with_gateways
@@ -125,11 +125,11 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
             assert is_withheld if user is WRITER else value_of(results[3]) == b"2"
 
         for method, make in ((kv.KV, kv.Get), (kv.KV_4, kv.GetWithTtl)):
-            frame = kv.encode_frame(gid, 0, map(make, keys), marks=True)
+            frame = kv.encode_frame(gid, 0, map(make, keys), wants_epochs=True)
             reply = kv.decode_reply(await call(method, frame))
             check(reply.results, lambda row: row.value)
             assert reply.epochs[0] == 0 < reply.epochs[1]
-        questions = tuple(reads.KeyRead(key, NO_MARK) for key in keys)
+        questions = tuple(reads.KeyRead(key, NO_POSITION) for key in keys)
         frame = reads.encode_read(reads.ReadFrame(gid, 0, False, 0, questions))
         read = reads.decode_read_reply(await call(reads.READ, frame))
         check(read.results, lambda served: served.row.value)

@@ -112,7 +112,7 @@ def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
 
 def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node is a source and a destination at once, and has a single pull to give away."""
-    monkeypatch.setattr("shardkv.group.server.transfer_throttle.COPIES_MAX", 1)
+    monkeypatch.setattr("shardkv.group.server.transfer_throttle.TRANSFERS_MAX", 1)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OLD, OLD], nshards=6, keys=10)
@@ -132,7 +132,7 @@ def test_a_dead_source_holds_up_no_other_group(
     monkeypatch: pytest.MonkeyPatch, alive: GroupId
 ) -> None:
     """Groups 3 and 4 are led by the same node, and the pulls of one of them time out."""
-    monkeypatch.setattr("shardkv.group.server.transfer_throttle.COPIES_MAX", 1)
+    monkeypatch.setattr("shardkv.group.server.transfer_throttle.TRANSFERS_MAX", 1)
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OTHER, NEW, NEW], nshards=4, keys=5, controller=NEW)

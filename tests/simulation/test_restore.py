@@ -17,7 +17,7 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
 from shardkv.cluster.backup.restore import rewrite_group
-from shardkv.group.statemachine.rows import VERSIONS, copy_prefix
+from shardkv.group.statemachine.rows import VERSIONS, generation_prefix
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.support import simulated_restore
@@ -150,10 +150,13 @@ def test_an_idempotency_key_in_the_backup_still_deduplicates() -> None:
     async def main() -> None:
         old = await started("idempotency")
         async with connected(old) as (clerk, _):
-            version = await clerk.put(b"order", b"placed", if_version=0, once="first")
+            version = await clerk.put(b"order", b"placed", if_version=0, idempotency_key="first")
 
         async with connected(await restored(old)) as (clerk, _):
-            assert await clerk.put(b"order", b"placed", if_version=0, once="first") == version
+            assert (
+                await clerk.put(b"order", b"placed", if_version=0, idempotency_key="first")
+                == version
+            )
 
     run(main())
 
@@ -206,7 +209,7 @@ def test_the_checkers_detect_a_restore_that_reuses_versions(
 ) -> None:
     def rewrite_and_reset_versions(rows: Rows, config: ShardConfig) -> None:
         rewrite_group(rows, config)
-        length = len(copy_prefix(ShardId(0), 0))  # type: ignore[arg-type]
+        length = len(generation_prefix(ShardId(0), 0))  # type: ignore[arg-type]
         for key, _ in list(rows.range(b"s", b"t")):
             if key[length:] == VERSIONS:
                 rows.delete(key)

@@ -19,7 +19,7 @@ from shardkv.cluster.verify.comparison import UNSUPPORTED, DivergentReplica
 from shardkv.cluster.verify.scrubber import RECHECK_SECONDS, Scrubber
 from shardkv.cluster.verify.service import DIVERGED_REASON, DROP_SECONDS
 from shardkv.errors import Unavailable
-from shardkv.group.statemachine.rows import DATA, copy_prefix, encode_row
+from shardkv.group.statemachine.rows import DATA, encode_row, generation_prefix
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
 from simulator.cluster import SimCluster
@@ -67,7 +67,7 @@ def corrupt_replica(
     machine: Any = replica._machine
     while not hasattr(machine, "record"):
         machine = getattr(machine, "_inner", None) or machine.machine
-    prefix = copy_prefix(ShardId(shard), machine.record(ShardId(shard)).generation)
+    prefix = generation_prefix(ShardId(shard), machine.record(ShardId(shard)).generation)
     replica.store.commit([(prefix + DATA + key, row)], replica.store.applied, None)
 
 

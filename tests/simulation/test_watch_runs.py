@@ -42,7 +42,7 @@ def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
     def end_list(self: WatchState, shards: Sequence[ShardId]) -> object:
         found = end(self, shards)
         for shard in shards:
-            self._shards[shard].position.mark = None
+            self._shards[shard].position.seen = None
         return found
 
     patch.setattr(WatchState, "end_list", end_list)
@@ -65,9 +65,9 @@ def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
     def careless(self: ChangeFeed, question: ChangeFeedRequest) -> ChangeFeedReply:
         places = [
             place
-            if place.mark is None
+            if place.seen is None
             else WatchPosition(
-                (shard,), ShardPosition(self.server.machine.epoch(shard), place.mark.index)
+                (shard,), ShardPosition(self.server.machine.epoch(shard), place.seen.index)
             )
             for place in question.positions
             for shard in place.shards

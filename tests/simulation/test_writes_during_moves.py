@@ -64,7 +64,7 @@ class Writer:
 
         clerk, controller = self.cluster.client()
         large = bytes(2 * FREEZE_BYTES * (number < ROUNDS - 2))  # postpones the freeze
-        once = f"round {number}"
+        idempotency_key = f"round {number}"
         written = ["put", "one", "all", "if", "append", "once", "batch", "local", "remote"]
         await asyncio.gather(
             clerk.put(key("put"), b"1"),
@@ -74,7 +74,7 @@ class Writer:
             clerk.put(key("if"), b"1", if_version=0),
             clerk.put(key("with ttl"), b"1", ttl=900),
             clerk.append(key("append"), b"1"),
-            clerk.append(key("once"), b"1", idempotency_key=once),
+            clerk.append(key("once"), b"1", idempotency_key=idempotency_key),
             clerk.delete(key("delete")),
             clerk.delete(key("one delete"), consistency="one"),
             clerk.delete_prefix(key("range/")),
@@ -90,7 +90,7 @@ class Writer:
         for name in DELETED:
             del self.expected[self.key(number, name)]
         self.with_ttl |= {key("ttl"), key("with ttl")}
-        self.retries.append((key("once"), once))
+        self.retries.append((key("once"), idempotency_key))
         await clerk.close()
         await controller.close()
 
@@ -156,8 +156,8 @@ async def move_while_writing(monkeypatch, crash=None):
     await asyncio.sleep(2 * GRACE_SECONDS)  # no key expires right after a move or a failover
 
     assert len(tasks) >= ROUNDS - 1
-    for key, once in writer.retries:
-        await clerk.append(key, b"1", idempotency_key=once)
+    for key, idempotency_key in writer.retries:
+        await clerk.append(key, b"1", idempotency_key=idempotency_key)
     rows = clerk.list(MOVED, start=MOVED + b"0", end=MOVED + b"~", values=True)
     found = {row.key: row.value async for row in rows}
     # After a failover, a node may not know the key's version, and its hinted delete then conflicts.

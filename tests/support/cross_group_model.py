@@ -26,7 +26,7 @@ from shardkv.client.txn.coordinator import (
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.group.statemachine.phases import SERVING_PHASES
-from shardkv.group.statemachine.rows import DATA, copy_prefix, decode_row
+from shardkv.group.statemachine.rows import DATA, decode_row, generation_prefix
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -150,7 +150,7 @@ class CrossGroupWorld(World):
     def is_idempotent_retry(
         self, gid: GroupId, index: Index, write: Commit, answer: Answer, *, changed: bool
     ) -> bool:
-        assert write.once is None, "this model sends no idempotency keys"
+        assert write.idempotency_key is None, "this model sends no idempotency keys"
         return False
 
     # Applying commands
@@ -182,7 +182,7 @@ class CrossGroupWorld(World):
     ) -> dict[bytes, State]:
         found: dict[bytes, State] = {}
         for shard, names in keys.items():
-            prefix = copy_prefix(shard, replica.machine.record(shard).generation) + DATA
+            prefix = generation_prefix(shard, replica.machine.record(shard).generation) + DATA
             for name in names:
                 row = overlay.get(prefix + name)
                 value, version = (None, 0) if row is None else decode_row(prefix + name, row)

@@ -5,7 +5,7 @@ from typing import Any
 
 from labrpc.sim.loop import run
 from shardkv.group.server.reads import serve_list
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.lists import ListFrame, ListReply, ShardCursor
 from tests.support.stores import S0, Group
 
@@ -23,7 +23,7 @@ def list_reply(group: Group, **asked: Any) -> ListReply:
         rsm=SimpleNamespace(stop_reason=None),
     )
     frame = ListFrame(
-        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NO_MARK),)
+        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NO_POSITION),)
     )
 
     async def main() -> ListReply:

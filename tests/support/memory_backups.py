@@ -14,9 +14,9 @@ from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
     RECORDS,
     after_prefix,
-    copy_prefix,
     decode_record,
     decode_row,
+    generation_prefix,
     record_shard,
 )
 from shardkv.types import Row
@@ -60,7 +60,9 @@ def keys_of(groups: Iterable[Reader]) -> dict[bytes, Row]:
     found = {}
     for rows in groups:
         for key, record in rows.range(*RECORDS):
-            data = copy_prefix(record_shard(key), decode_record(key, record).generation) + DATA
+            data = (
+                generation_prefix(record_shard(key), decode_record(key, record).generation) + DATA
+            )
             for row_key, row in rows.range(data, after_prefix(data)):
                 assert row_key[DATA_KEY_BYTES:] not in found, "P4: a key is in two groups"
                 found[row_key[DATA_KEY_BYTES:]] = decode_row(row_key, row)

@@ -22,7 +22,7 @@ from shardkv.group.migration.plan import (
 )
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
-from shardkv.group.statemachine.rows import CHANGES, ShardRecord, copy_prefix
+from shardkv.group.statemachine.rows import CHANGES, ShardRecord, generation_prefix
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
@@ -411,7 +411,7 @@ class World:
         self, replica: Group, shard: ShardId, before: ShardRecord, overlay: Overlay
     ) -> None:
         record = replica.machine.record(shard)
-        prefix = copy_prefix(shard, record.generation)
+        prefix = generation_prefix(shard, record.generation)
         rows = {k[len(prefix) :]: v for k, v in overlay.range(prefix, prefix + b"\xff")}
         if before.phase in SERVING_PHASES and record.phase not in SERVING_PHASES:
             self.frozen[shard] = rows

@@ -16,7 +16,7 @@ from shardctrler.types import (
 from shardkv.group.statemachine.chunks import PullResult
 from shardkv.group.statemachine.ownership import OwnershipStatus
 from shardkv.group.statemachine.phases import SERVING_PHASES
-from shardkv.group.statemachine.rows import CHANGES, COPIES, copy_prefix
+from shardkv.group.statemachine.rows import CHANGES, GENERATIONS, generation_prefix
 from shardkv.group.statemachine.shard import live_prefixes
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
@@ -147,7 +147,7 @@ class Group:
 
     def copy(self, shard: ShardId) -> dict[bytes, bytes]:
         """Return the shard's staged or live rows in this group, keyed without their prefix."""
-        prefix = copy_prefix(shard, self.machine.record(shard).generation)
+        prefix = generation_prefix(shard, self.machine.record(shard).generation)
         return {key[len(prefix) :]: row for key, row in self.rows.range(prefix, prefix + b"\xff")}
 
     def generations(self) -> list[tuple[ShardId, Generation]]:
@@ -169,7 +169,7 @@ class Group:
             for shard, record in enumerate(before.status.records)
             for prefix in live_prefixes(ShardId(shard), record)
         ]
-        there = dict.fromkeys(key[:11] for key, _ in self.rows.range(CHANGES[0], COPIES[1]))
+        there = dict.fromkeys(key[:11] for key, _ in self.rows.range(CHANGES[0], GENERATIONS[1]))
         dead = [prefix for prefix in there if prefix[:1] in b"ms" and prefix not in named]
         assert list(self.machine._garbage_cursors) == dead
         assert [prefix for prefix in sorted(before._garbage_cursors) if prefix in dead] == dead

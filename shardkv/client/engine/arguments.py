@@ -21,8 +21,8 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.commands import (
+    IDEMPOTENCY_KEY_BYTES_MAX,
     KEEP_TTL_MS,
-    ONCE_BYTES_MAX,
     BatchWrite,
     IdempotencyKey,
     Op,
@@ -47,7 +47,7 @@ def build_write(
     key: object,
     value: object,
     if_version: object,
-    once: object,
+    idempotency_key: object,
     session: object,
     cluster: bytes,
 ) -> Pending:
@@ -61,7 +61,7 @@ def build_write(
         check_value(value_bytes)
     if value_bytes.startswith(HEAD):
         raise file_head_error()
-    digest = None if once is None else idempotency_digest(once)
+    digest = None if idempotency_key is None else idempotency_digest(idempotency_key)
     scoped = None if digest is None else digest.for_key(key_bytes)
     pending = Pending(future, key_bytes, op, value_bytes, expected, scoped)
     pending.read_session = read_session
@@ -69,7 +69,7 @@ def build_write(
 
 
 def build_write_with_ttl(
-    op: Op, key: object, value: object, ttl: object, if_version: object, once: object
+    op: Op, key: object, value: object, ttl: object, if_version: object, idempotency_key: object
 ) -> tuple[BatchWrite, IdempotencyKey | None]:
     """Return a write with a TTL and its idempotency key, or raise `InvalidArgument`."""
     name, content = to_bytes(key, "key"), to_bytes(value, "value")
@@ -77,7 +77,7 @@ def build_write_with_ttl(
     if content.startswith(HEAD) and not name.startswith(HIDDEN):
         raise file_head_error()
     batch_write = BatchWrite(op, name, content, check_version(if_version), to_ttl_ms(ttl))
-    digest = idempotency_digest(once)
+    digest = idempotency_digest(idempotency_key)
     return batch_write, None if digest is None else digest.for_key(name)
 
 
@@ -192,22 +192,24 @@ def _is_iterable(value: object) -> bool:
     return isinstance(value, Iterable) or hasattr(value, "__getitem__")
 
 
-def check_idempotency_key(idempotency_key: object, once: object) -> IdempotencyKey | None:
-    """Validate a call's `idempotency_key`. `once`, its older name, must be None."""
-    if once is not None:
+def idempotency_key_from_alias(once: object, idempotency_key: object) -> IdempotencyKey | None:
+    """Validate `once`, the older name of a call's `idempotency_key`, which must then be None."""
+    if idempotency_key is not None:
         raise InvalidArgument(
             "idempotency_key and once are two names for one argument; pass only idempotency_key"
         )
-    return idempotency_digest(idempotency_key, "idempotency_key")
+    return idempotency_digest(once, "once")
 
 
-def idempotency_digest(once: object, what: str = "once") -> IdempotencyKey | None:
+def idempotency_digest(given: object, what: str = "idempotency_key") -> IdempotencyKey | None:
     """Validate an idempotency key, and return the digest that is sent in its place."""
-    if once is None or isinstance(once, IdempotencyKey):
-        return once
-    name = to_bytes(once, what)
-    if not 1 <= len(name) <= ONCE_BYTES_MAX:
-        raise InvalidArgument(f"{what} must be 1 to {ONCE_BYTES_MAX} bytes, not {len(name)}")
+    if given is None or isinstance(given, IdempotencyKey):
+        return given
+    name = to_bytes(given, what)
+    if not 1 <= len(name) <= IDEMPOTENCY_KEY_BYTES_MAX:
+        raise InvalidArgument(
+            f"{what} must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(name)}"
+        )
     return IdempotencyKey.named(name)
 
 

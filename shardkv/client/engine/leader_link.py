@@ -257,8 +257,10 @@ class LeaderLink(Link[Pending]):
     def encode(self, batch: Sequence[Pending], operations: Sequence[Get | bytes]) -> bytes:
         """Return the frame for a batch, given the `Pending.to_wire` of each operation."""
         traces = trace_parents(batch, self._contexts) if self._contexts else ()
-        marks = _has_read_session(batch)
-        return encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
+        wants_epochs = _has_read_session(batch)
+        return encode_frame(
+            self.gid, self.config_number, operations, wants_epochs=wants_epochs, traces=traces
+        )
 
     def reply_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         """Return how many seconds to wait for the reply to a frame."""

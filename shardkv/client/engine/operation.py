@@ -49,12 +49,12 @@ class Pending:
         "disk_full_since",
         "expects_more",
         "future",
+        "idempotency_key",
         "if_version",
         "in_flight",
         "key",
         "lock_conflicts",
         "maybe_sent",
-        "once",
         "op",
         "read_session",
         "send_count",
@@ -73,14 +73,14 @@ class Pending:
         op: Op | None = None,
         value: bytes = b"",
         if_version: KeyVersion | None = None,
-        once: IdempotencyKey | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> None:
         self.future = future
         self.key = key  # None for an operation that opens a session.
         self.op = op  # None if this is not a write.
         self.value = value
         self.if_version = if_version
-        self.once = once
+        self.idempotency_key = idempotency_key
         self.size = OPERATION_OVERHEAD_BYTES + (len(key) if key else 0) + len(value)
         self.shard = NO_SHARD
         # A write keeps these two across all retries, so it is applied at most once.
@@ -128,7 +128,7 @@ class Pending:
                 self.key,
                 self.value,
                 self.if_version,
-                self.once,
+                self.idempotency_key,
             )
         if self.key is not None:
             return tuple.__new__(Get, (self.key,))  # Half the cost of the constructor.
@@ -144,10 +144,10 @@ class BatchPending(Pending):
         self,
         future: "asyncio.Future[Any]",
         writes: tuple[BatchWrite, ...],
-        once: IdempotencyKey | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> None:
         first = writes[0]
-        super().__init__(future, first.key, first.op, once=once)
+        super().__init__(future, first.key, first.op, idempotency_key=idempotency_key)
         self.writes = writes
         self.size = sum(
             OPERATION_OVERHEAD_BYTES + len(write.key) + len(write.value) for write in writes
@@ -166,9 +166,8 @@ class BatchPending(Pending):
     def to_wire(self) -> bytes:
         session = self.session
         assert session is not None, "a write must have a sequence number"
-        return encode(
-            Batch(self.shard, session.number, self.seq, session.floor, self.writes, self.once)
-        )
+        numbers = session.number, self.seq, session.floor
+        return encode(Batch(self.shard, *numbers, self.writes, self.idempotency_key))
 
 
 class Deadlines:

@@ -14,7 +14,7 @@ import msgpack
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SLOTS
-from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
 """Large enough for a causal token for every shard that a cluster can have."""
@@ -39,7 +39,7 @@ class ReadSession:
     process.
     """
 
-    __slots__ = ("_marks", "cluster")
+    __slots__ = ("_positions", "cluster")
 
     def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
         """Create a session, or resume the one that `token` describes.
@@ -52,31 +52,36 @@ class ReadSession:
             InvalidArgument: The token is invalid or belongs to another cluster.
         """
         self.cluster = cluster
-        marks = {} if token is None else _decode(token, cluster)
-        # A shard's mark is the last element of a sorted list. Threads insert into it atomically, so
-        # the mark never decreases, and no lock is needed on which a signal handler could deadlock.
-        self._marks: dict[ShardId, list[ShardPosition]] = {
-            shard: [mark] for shard, mark in marks.items()
+        positions = {} if token is None else _decode(token, cluster)
+        # A shard's position is the last element of a sorted list. Threads insert into it
+        # atomically, so the position never decreases, and no lock is needed on which a signal
+        # handler could deadlock.
+        self._positions: dict[ShardId, list[ShardPosition]] = {
+            shard: [position] for shard, position in positions.items()
         }
 
-    def mark(self, shard: ShardId) -> ShardPosition:
+    def position(self, shard: ShardId) -> ShardPosition:
         """Return the latest state of this shard that the session has seen."""
-        marks = self._marks.get(shard)
-        return NO_MARK if marks is None else marks[-1]
+        positions = self._positions.get(shard)
+        return NO_POSITION if positions is None else positions[-1]
+
+    def mark(self, shard: ShardId) -> ShardPosition:
+        """The older name of `position`."""
+        return self.position(shard)
 
     def note(self, shard: ShardId, epoch: int, index: int) -> None:
-        """Record that the session read or wrote this state of a shard. Marks never decrease."""
-        mark = ShardPosition(epoch, index)
-        if mark > self.mark(shard):
-            marks = self._marks.setdefault(shard, [mark])
-            insort(marks, mark)
-            del marks[:-1]
+        """Record that the session read or wrote this state of a shard. Positions never decrease."""
+        position = ShardPosition(epoch, index)
+        if position > self.position(shard):
+            positions = self._positions.setdefault(shard, [position])
+            insort(positions, position)
+            del positions[:-1]
 
     @property
     def token(self) -> str:
         """The session's state as a string of letters, digits, `-` and `_`."""
-        marks = [(shard, self.mark(shard)) for shard in sorted(self._marks)]
-        body = msgpack.packb((_FORMAT, self.cluster, [(s, *mark) for s, mark in marks]))
+        positions = [(shard, self.position(shard)) for shard in sorted(self._positions)]
+        body = msgpack.packb((_FORMAT, self.cluster, [(s, *position) for s, position in positions]))
         return seal_token(body)
 
     def __str__(self) -> str:
@@ -89,15 +94,15 @@ def _decode(token: str, cluster: bytes) -> dict[ShardId, ShardPosition]:
         raise InvalidArgument("this session token has an unsupported format version")
     if fields[1] != cluster:
         raise InvalidArgument("this session token belongs to another cluster")
-    marks: dict[ShardId, ShardPosition] = {}
+    positions: dict[ShardId, ShardPosition] = {}
     for row in fields[2]:
-        if not _is_mark(row):
+        if not _is_position(row):
             raise InvalidArgument("this session token has an unsupported format version")
-        marks[ShardId(row[0])] = ShardPosition(row[1], row[2])
-    return marks
+        positions[ShardId(row[0])] = ShardPosition(row[1], row[2])
+    return positions
 
 
-def _is_mark(row: Any) -> bool:
+def _is_position(row: Any) -> bool:
     return (
         type(row) is list
         and len(row) == 3

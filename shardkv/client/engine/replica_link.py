@@ -24,7 +24,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import ReadConsistency
 from shardkv.errors import TooStale
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.kv import BadFrame, Denied, Status
 from shardkv.protocol.reads import (
     READ,
@@ -186,7 +186,8 @@ class ReplicaLink(Link[ReadPending]):
         reading = batch[0].reading
         reads = [
             KeyRead(
-                p.key or b"", NO_MARK if p.read_session is None else p.read_session.mark(p.shard)
+                p.key or b"",
+                NO_POSITION if p.read_session is None else p.read_session.position(p.shard),
             )
             for p in batch
         ]

@@ -41,12 +41,12 @@ OMISSIONS: Final[dict[KeyFormat, Omission]] = {
     internal_keys.HOME: Omission.SEGMENTS,
 }
 """How the internal rows of each form are reported."""
-_MARKS: Final = (HEAD, MARK)
+_RESERVED_PREFIXES: Final = (HEAD, MARK)
 
 
 def is_plain(key: bytes, value: bytes) -> bool:
     """Return True only for a row that needs no special handling. Nearly all rows are plain."""
-    return form_of(key) is None and not value.startswith(_MARKS)
+    return form_of(key) is None and not value.startswith(_RESERVED_PREFIXES)
 
 
 def omission_of(key: bytes, value: bytes, ttl: float | None) -> Omission | None:

@@ -285,7 +285,7 @@ class Files:
         raise Unavailable("timed out deleting a file that kept being replaced: nothing was done")
 
     async def recorded_upload(
-        self, key: bytes, once: IdempotencyKey, timeout: float | None = None
+        self, key: bytes, idempotency_key: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
         """Return what the request with this idempotency key wrote to `key`.
 
@@ -293,7 +293,9 @@ class Files:
             The record that `FileWriter.named` requested, or None if there was no such request in
             the last 24 hours.
         """
-        row = await self._store._internals.read_row(_idempotency_record_key(key, once), timeout)
+        row = await self._store._internals.read_row(
+            _idempotency_record_key(key, idempotency_key), timeout
+        )
         return None if row.value is None else decode_idempotency_record(row.value)
 
     noted = recorded_upload  # The older name.
@@ -314,8 +316,8 @@ class Files:
         return references_file(await self._store._internals.read_row(key, seconds), file)
 
 
-def _idempotency_record_key(key: bytes, once: IdempotencyKey) -> bytes:
-    return idempotency_record_key(once.for_key(key).token)
+def _idempotency_record_key(key: bytes, idempotency_key: IdempotencyKey) -> bytes:
+    return idempotency_record_key(idempotency_key.for_key(key).token)
 
 
 def references_file(row: Row, file: str) -> bool:
@@ -438,13 +440,13 @@ class FileWriter:
         self._ttl_lock = asyncio.Lock()  # Held while the TTLs of the chunks are being changed.
         self._closed = False
 
-    def named(self, once: IdempotencyKey) -> None:
+    def set_idempotency_key(self, idempotency_key: IdempotencyKey) -> None:
         """Set an idempotency key for the upload.
 
         The file is not written if a request with that idempotency key has written the same key in
         the last 24 hours.
         """
-        self._idempotency_key = _idempotency_record_key(self.key, once)
+        self._idempotency_key = _idempotency_record_key(self.key, idempotency_key)
 
     async def write(self, data: bytes | bytearray | memoryview | str) -> int:
         """Append data to the file, and return the number of bytes written.

@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 Write: TypeAlias = BatchWrite | Addition
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
-_FACTS: Final = 3
+_DETAILS_PER_ADDITION: Final = 3
 """Number of details per `Addition` in a response. Any other write has one."""
 
 
@@ -113,7 +113,7 @@ class WriteResults:
                 if isinstance(self._writes[index], Addition):
                     size, is_negative = details[at + 1], details[at + 2]
                     self._numbers[index] = -size if is_negative else size
-                    at += _FACTS
+                    at += _DETAILS_PER_ADDITION
                 else:
                     at += 1
 
@@ -200,9 +200,8 @@ class TransactionPending(Pending):
         session = self.session
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
-        return encode(
-            Commit(self.shard, session.number, self.seq, session.floor, parts, once=self.once)
-        )
+        numbers = session.number, self.seq, session.floor
+        return encode(Commit(self.shard, *numbers, parts, idempotency_key=self.idempotency_key))
 
 
 class ChunkPending(TransactionPending):

@@ -70,14 +70,14 @@ class TtlPending(TransactionPending):
         self,
         future: "asyncio.Future[Any]",
         writes: tuple[BatchWrite, ...],
-        once: IdempotencyKey | None,
+        idempotency_key: IdempotencyKey | None,
     ) -> None:
         super().__init__(future, (), writes)
-        self.once = once
+        self.idempotency_key = idempotency_key
 
     def locate_shard(self, routing: Routing) -> ShardId:
         home = super().locate_shard(routing)
-        if self.once is not None and len(self.parts) > 1:
+        if self.idempotency_key is not None and len(self.parts) > 1:
             first = routing(self.writes[0].key)
             for at, write in enumerate(self.writes):
                 if (other := routing(write.key)) != first:
@@ -262,12 +262,12 @@ class TtlClient:
     async def write(
         self,
         writes: tuple[BatchWrite, ...],
-        once: IdempotencyKey | None,
+        idempotency_key: IdempotencyKey | None,
         session: ReadSession | None,
         timeout: object,
     ) -> TxnResult:
         """Atomically apply writes, some of which set a TTL."""
-        pending = TtlPending(self._loop.create_future(), writes, once)
+        pending = TtlPending(self._loop.create_future(), writes, idempotency_key)
         pending.read_session = session
         return await self.engine.transact(pending, timeout)
 

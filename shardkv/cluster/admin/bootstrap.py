@@ -17,7 +17,7 @@ joins again under a new ID.
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import with_verb
 
@@ -28,7 +28,7 @@ def too_few_voters_warning(voters: int, nodes: int) -> str:
     Args:
         nodes: The number of nodes that could hold a voter.
     """
-    if voters >= min(COPIES, nodes):
+    if voters >= min(SAFE_REPLICAS, nodes):
         return ""
     if voters == 1:
         return "with only 1 replica, losing that disk loses the group's data"

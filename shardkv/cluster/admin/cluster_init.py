@@ -25,7 +25,7 @@ from shardkv.datadir import cluster_file, location_check, node_directory, node_s
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import holds_node, known_membership
 from shardkv.settings import sources, values
-from shardkv.settings.table import ConfigError
+from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError
 from shardkv.util.text import quoted
 
 BOOTSTRAP_FILE: Final = "founding.yaml"
@@ -53,7 +53,7 @@ class ClusterOptions:
     base_port: int | None = None
     config: Path | None = None
     """A settings file shared by all nodes."""
-    keep_writes: tuple[str, ...] = ()
+    hinted_handoff_prefixes: tuple[str, ...] = ()
     """The hinted handoff prefixes for newly created nodes."""
 
 
@@ -95,7 +95,7 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
         nodes=entries,
         controller=specs[0].nodes,
         groups={spec.gid: spec.nodes for spec in specs[1:]},
-        copies=REPLICAS_DEFAULT if plan.replicas is None else plan.replicas,
+        replication_factor=REPLICAS_DEFAULT if plan.replicas is None else plan.replicas,
     )
 
 
@@ -199,7 +199,9 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
         cluster_file.replace_file(unfinished, requested.render())
     secret = node_secret.find_or_generate(plan.data / name for name in requested.nodes)
     for name, place in requested.nodes.items():
-        ensure_node_directory(plan.data / name, name, place, requested, secret, plan.keep_writes)
+        ensure_node_directory(
+            plan.data / name, name, place, requested, secret, plan.hinted_handoff_prefixes
+        )
     unfinished.rename(existing)
     cluster_file.sync_directory(plan.data)
     return requested
@@ -207,13 +209,14 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
 
 def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
     """Raise `ConfigError` if existing nodes have other hinted handoff prefixes than requested."""
-    for name in found.nodes if plan.keep_writes else ():
+    for name in found.nodes if plan.hinted_handoff_prefixes else ():
         file = plan.data / name / node_directory.SETTINGS_FILE
         if not location_check.is_present(file):
             continue  # The caller reports missing nodes.
-        given = sources.read_file(file).get("keep_writes")
+        given = sources.read_file(file).get(HINTED_HANDOFF_KEY)
         text = [] if given is None else given.text
-        if set(text.split(",") if isinstance(text, str) else text) != set(plan.keep_writes):
+        stored = text.split(",") if isinstance(text, str) else text
+        if set(stored) != set(plan.hinted_handoff_prefixes):
             raise ConfigError(
                 f"--hinted-handoff-prefixes applies only to a new cluster, and {file} has a "
                 "different value; change keep_writes (hinted_handoff_prefixes) in that file and "
@@ -337,7 +340,7 @@ def ensure_node_directory(
             "http": place.http,
             "seeds": requested.endpoints,
             "shards": requested.shards,
-            **({"keep_writes": hinted_prefixes} if hinted_prefixes else {}),
+            **({HINTED_HANDOFF_KEY: hinted_prefixes} if hinted_prefixes else {}),
         },
         secret=secret,
     )

@@ -32,7 +32,7 @@ from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.operator import UnknownNode as UnknownNode
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.group.server.cluster_level import record_first_level
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol import fields
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.settings.table import ConfigError
@@ -61,8 +61,8 @@ class TooFewReplicas(ShardKVError):
 
     def __init__(self, gid: int, risk: str) -> None:
         super().__init__(
-            f"group {gid} would be under-replicated: {risk}. Specify {COPIES} nodes, or pass "
-            '--few-copies (over HTTP, "few_copies": true)'
+            f"group {gid} would be under-replicated: {risk}. Specify {SAFE_REPLICAS} nodes, or "
+            'pass --few-copies (over HTTP, "few_copies": true)'
         )
 
 
@@ -150,12 +150,12 @@ async def join_groups(
     await check_states()  # A drain that starts after this read sees the new groups.
     # Do this before the join, after which self-healing enforces the replication factor.
     if few_copies:
-        # Automatic scale-out would raise the factor to COPIES.
+        # Automatic scale-out would raise the factor to SAFE_REPLICAS.
         few = {spec.gid: len(spec.nodes) for spec in specs}
         await client.set_replication_factor(
             lambda factors: factors._replace(
                 overrides={**factors.overrides}
-                | {gid: n for gid, n in few.items() if n < (factors.of(gid) or COPIES)}
+                | {gid: n for gid, n in few.items() if n < (factors.of(gid) or SAFE_REPLICAS)}
             ),
             timeout=deadline - asyncio.get_running_loop().time(),
         )

@@ -100,12 +100,12 @@ class Drain:
         This raises the same errors as the initial checks of `run`.
         """
         moves, cluster = await self._plan()
-        marks = [
+        state_changes = [
             f"mark {node} as draining"
             for node in self._nodes
             if not cluster.states[node].must_be_empty
         ]
-        return [*marks, *describe_moves(moves, cluster.seen)]
+        return [*state_changes, *describe_moves(moves, cluster.seen)]
 
     async def run(self) -> dict[str, dict[int, str]]:
         """Return once the nodes are empty and recorded as drained.

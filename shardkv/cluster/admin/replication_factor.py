@@ -25,7 +25,7 @@ from shardkv.cluster.admin.cordons import out_of_service
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import MemberChange
 from shardkv.diagnosis.replication import under_replication_warnings
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import with_verb
 
@@ -47,7 +47,7 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     if not idle:
         return ""
     others = sorted((one for one in statuses if one.replicas), key=lambda one: len(one.replicas))
-    nodes = sorted([*idle, *(one.node for one in others)][:COPIES])
+    nodes = sorted([*idle, *(one.node for one in others)][:SAFE_REPLICAS])
     taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
     return (
@@ -57,12 +57,12 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
 
 
 def initial_replication(
-    copies: Mapping[int, int], requested: int, initial_nodes: int
+    voters: Mapping[int, int], requested: int, initial_nodes: int
 ) -> ReplicationFactors:
     """Infer the replication factors of a cluster whose bootstrap did not record them.
 
     Args:
-        copies: The current voter count of the controller and of each group.
+        voters: The current voter count of the controller and of each group.
         requested: The value of `--replicas`, or its default.
         initial_nodes: The number of nodes at bootstrap.
     """
@@ -70,7 +70,7 @@ def initial_replication(
     # explicitly requested fewer.
     given = min(requested, initial_nodes)
     return ReplicationFactors(
-        requested, {gid: count for gid, count in copies.items() if count < given}
+        requested, {gid: count for gid, count in voters.items() if count < given}
     )
 
 
@@ -95,10 +95,10 @@ async def record_initial_replication(
     if replication_factors_in(view.directory).default:
         return True
     seen = await operator.with_nodes(view.directory.client_addresses()).observe()
-    copies = voter_counts((CONTROLLER, *view.config.groups), seen)
-    if copies is None:
+    voters = voter_counts((CONTROLLER, *view.config.groups), seen)
+    if voters is None:
         return False
-    initial = initial_replication(copies, requested, initial_nodes)
+    initial = initial_replication(voters, requested, initial_nodes)
     await client.set_replication_factor(
         lambda old: (
             old
@@ -112,13 +112,13 @@ async def record_initial_replication(
 
 def voter_counts(gids: Iterable[int], seen: Statuses) -> dict[int, int] | None:
     """Return each group's voter count, or None if a group is leaderless or changing membership."""
-    copies = {}
+    voters = {}
     for gid in gids:
         found = leader_of(gid, seen)
         if found is None or found[1].outgoing or found[1].promote:
             return None
-        copies[gid] = len(found[1].voters)
-    return copies
+        voters[gid] = len(found[1].voters)
+    return voters
 
 
 def factors_before_change(
@@ -135,12 +135,12 @@ def factors_before_change(
     )
 
 
-def factors_after_change(gid: int, copies: int, factors: ReplicationFactors) -> ReplicationFactors:
+def factors_after_change(gid: int, voters: int, factors: ReplicationFactors) -> ReplicationFactors:
     """Return the factors after replicas were added to a group, which raises its factor."""
-    return _with_factor(factors, gid, copies) if 0 < factors.of(gid) < copies else factors
+    return _with_factor(factors, gid, voters) if 0 < factors.of(gid) < voters else factors
 
 
-def _with_factor(factors: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
+def _with_factor(factors: ReplicationFactors, gid: int, voters: int) -> ReplicationFactors:
     """Set a group's factor. It has an override only if that differs from the default."""
     others = {of: count for of, count in factors.overrides.items() if of != gid}
-    return factors._replace(overrides=others | ({} if copies == factors.default else {gid: copies}))
+    return factors._replace(overrides=others | ({} if voters == factors.default else {gid: voters}))

@@ -16,7 +16,7 @@ from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin.replica_moves import RejectChange, groups_of, groups_on, title
 from shardkv.diagnosis import health
 from shardkv.diagnosis.health import PENDING, Finding, Kind
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import Statuses, leader_of
 
 _MAY_NEED_EVERY_POD: Final = (
@@ -111,7 +111,7 @@ def rollout_findings(target: StatefulSet, observed: health.Observation) -> list[
     ignored = {*pending, *target.removed_nodes(seen)}
     # The replication factor is recorded as the last step of a bootstrap or a restore.
     is_forming = view is not None and not replication_factors_in(view.directory).default
-    is_forming = is_forming and len(seen) - len(ignored) >= COPIES
+    is_forming = is_forming and len(seen) - len(ignored) >= SAFE_REPLICAS
 
     def needs_pending_pods(one: Finding) -> bool:
         is_general = one.group is None and one.kind in (Kind.NO_LEADER, Kind.UNCONFIRMED)

@@ -20,9 +20,9 @@ from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
     RECORDS,
     after_prefix,
-    copy_prefix,
     decode_record,
     decode_row,
+    generation_prefix,
     record_shard,
 )
 from shardkv.group.statemachine.ttl import TtlTable
@@ -154,7 +154,7 @@ def _served_shards(rows: Reader) -> Iterator[tuple[int, _Shard]]:
     for key, row in rows.range(*RECORDS):
         shard, record = record_shard(key), decode_record(key, row)
         if record.phase is Phase.SERVING:
-            prefix = copy_prefix(shard, record.generation)
+            prefix = generation_prefix(shard, record.generation)
             ttls = TtlTable(prefix, prefix + DATA)
             ttls.load(rows)
             yield shard, _Shard(rows, prefix, ttls)

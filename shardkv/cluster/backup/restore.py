@@ -95,11 +95,11 @@ from shardkv.group.statemachine.rows import (
     RECORDS,
     SESSIONS,
     VERSIONS,
-    copy_prefix,
     decode_level,
     decode_record,
     encode_config_row,
     encode_versions,
+    generation_prefix,
     record_shard,
 )
 from shardkv.protocol.command_codec import NEWEST_FORMAT
@@ -160,7 +160,7 @@ def restore_to(
     lock = _prepare_staging(staging)
     try:
         _populate_nodes(directory, manifest, file, staging, settings, options, progress)
-        plan = RestorePlan(group_specs(file), file.copies, auto_grow_enabled(old))
+        plan = RestorePlan(group_specs(file), file.replication_factor, auto_grow_enabled(old))
         plan.write(staging / file.controller[0])
         if access.version:
             for name in file.nodes:
@@ -248,7 +248,9 @@ def _plan_cluster(
         for name, place in zip(names, file.nodes.values(), strict=True)
     }
     controller = members.pop(CONTROLLER)
-    return replace(file, nodes=entries, controller=controller, groups=members, copies=factor)
+    return replace(
+        file, nodes=entries, controller=controller, groups=members, replication_factor=factor
+    )
 
 
 def _choose_node_names(
@@ -469,6 +471,6 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
     for key, row in list(rows.range(*RECORDS)):
         record = decode_record(key, row)
         if record.phase is not Phase.ABSENT:
-            prefix = copy_prefix(record_shard(key), record.generation)
+            prefix = generation_prefix(record_shard(key), record.generation)
             SessionTable(prefix + SESSIONS).skip(rows, SESSIONS_SKIPPED)
             rows.put(prefix + VERSIONS, encode_versions(start, start, start))

@@ -34,21 +34,21 @@ from shardkv.errors import ShardKVError
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
-    COPIES,
     DATA,
+    GENERATIONS,
     RECORDS,
     SESSIONS,
     RowDamaged,
-    copy_prefix,
     decode_config_row,
     decode_record,
-    parse_copy_key,
+    generation_prefix,
+    parse_prefix,
     record_shard,
 )
 from shardkv.group.statemachine.transaction_table import PARTS
 from shardkv.types import Generation
 
-_PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), Generation(0)))
+_PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), Generation(0)))
 _CONTROLLER_CONFIGS: Final = (b"c", b"d")
 _SESSION_KEY_BYTES: Final = 8
 
@@ -151,8 +151,8 @@ class RowReader:
             if record.phase is not Phase.ABSENT:
                 self._phases.append((record_shard(key), record.phase))
                 self._live_generations[record_shard(key)] = record.generation
-        elif COPIES[0] <= key < COPIES[1]:
-            shard, generation = parse_copy_key(key)
+        elif GENERATIONS[0] <= key < GENERATIONS[1]:
+            shard, generation = parse_prefix(key)
             if self._live_generations.get(shard) != generation:
                 return  # The row is awaiting garbage collection.
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]

@@ -27,12 +27,12 @@ from shardkv.group.statemachine.rows import (
     LEVEL_MIN,
     RECORDS,
     ShardRecord,
-    copy_prefix,
     decode_level,
     decode_record,
     encode_config_row,
     encode_record,
-    end_of_copy,
+    end_of_rows,
+    generation_prefix,
     record_key,
     record_shard,
 )
@@ -103,8 +103,8 @@ def settle(config: ShardConfig, groups: Mapping[GroupId, Reader]) -> dict[GroupI
         copies = {}
         for shard in config.shards_of(gid):
             holder = holders[shard]
-            old_prefix = copy_prefix(shard, records[holder][shard].generation)
-            copies[copy_prefix(shard, GENERATION)] = (groups[holder], old_prefix)
+            old_prefix = generation_prefix(shard, records[holder][shard].generation)
+            copies[generation_prefix(shard, GENERATION)] = (groups[holder], old_prefix)
         rows = settled[gid] = Overlay(_MovedCopies(copies))
         rows.put(CONFIG_KEY, encode_config_row(encode_config(config), level))
         for shard in config.shards_of(gid):
@@ -132,7 +132,7 @@ class _MovedCopies:
         copies: The rows and the stored prefix of each copy, by its new prefix in ascending order.
     """
 
-    _PREFIX_BYTES: Final = len(copy_prefix(ShardId(0), GENERATION))
+    _PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), GENERATION))
 
     def __init__(self, copies: Mapping[bytes, tuple[Reader, bytes]]) -> None:
         self._copies = copies
@@ -147,7 +147,7 @@ class _MovedCopies:
         size = self._PREFIX_BYTES
         is_one_copy = lo[:size] == hi[:size] and lo[:size] in self._copies
         for new in [lo[:size]] if is_one_copy else sorted(self._copies, reverse=reverse):
-            first, end = max(lo, new), min(hi, end_of_copy(new))
+            first, end = max(lo, new), min(hi, end_of_rows(new))
             if first < end:
                 rows, old = self._copies[new]
                 for key, value in rows.range(old + first[size:], old + end[size:], reverse=reverse):

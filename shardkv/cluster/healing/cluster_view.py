@@ -155,7 +155,7 @@ class GroupView(NamedTuple):
 class GrowthView(NamedTuple):
     """The inputs for automatic scale-out."""
 
-    copies: int  # the default replication factor
+    replication_factor: int  # the default replication factor
     shards: int  # the cluster's shard count
     joined: frozenset[int]  # the groups in the current configuration
     known: frozenset[int]  # the groups that have ever joined

@@ -35,7 +35,7 @@ def next_drain_step(context: PlanningContext, group: GroupView) -> MoveReplica |
     # needs a leadership transfer.
     source = min(departing, key=lambda m: (context.is_running(m.node), m.node == group.leader))
     step = _drain_move(context, group, source)
-    if step is None or any(map(partial(_is_copying_for_drain, context), context.view.groups)):
+    if step is None or any(map(partial(_is_moving_for_drain, context), context.view.groups)):
         return None
     return None if context.is_at_repair_limit(group_name(group.gid)) else step
 
@@ -91,7 +91,7 @@ def proposed_drain_move(
     return None
 
 
-def _is_copying_for_drain(context: PlanningContext, group: GroupView) -> bool:
+def _is_moving_for_drain(context: PlanningContext, group: GroupView) -> bool:
     leaving = [member.node for member in group.voters if member.replica in group.leaving]
     arriving = [member.node for member in group.learners if member.replica in group.promote]
     is_drain = any(context.state(node).must_be_empty for node in leaving)

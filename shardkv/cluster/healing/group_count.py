@@ -31,7 +31,7 @@ def layout_of(context: PlanningContext, growth: GrowthView, nodes: Collection[st
     sizes = [max(len(g.voters), g.replication_factor) for g in groups if g.gid in growth.joined]
     names = {node for spec in specs for node in spec.nodes}.union(nodes)
     places = tuple([(node, context.place(node)) for node in sorted(names)])
-    return Layout(places, specs, growth.shards, max([growth.copies, *sizes]))
+    return Layout(places, specs, growth.shards, max([growth.replication_factor, *sizes]))
 
 
 def absent_nodes(context: PlanningContext, layout: Layout) -> list[str]:

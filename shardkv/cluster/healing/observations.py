@@ -43,7 +43,7 @@ from shardkv.cluster.healing.step_types import (
     gids_of,
 )
 from shardkv.diagnosis.replication import desired_replication
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import LedGroup, MemberStatus
 
 CONTACT_SECONDS: Final = 2.0
@@ -419,8 +419,8 @@ def _growth_view(view: View) -> GrowthView | None:
     known = frozenset([int(gid) for gid in directory.groups if not is_metadata_record(gid)])
     joined = frozenset(map(int, config.groups))
     filling = frozenset([gid for gid in joined if is_filling(directory, gid)])
-    copies = desired_replication(directory).default or COPIES
-    return GrowthView(copies, len(config.shards), joined, known, filling)
+    replication_factor = desired_replication(directory).default or SAFE_REPLICAS
+    return GrowthView(replication_factor, len(config.shards), joined, known, filling)
 
 
 def _with_load_and_size(group: GroupView, leader: Heartbeat, config: ShardConfig) -> GroupView:

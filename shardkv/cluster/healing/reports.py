@@ -5,7 +5,7 @@ from shardkv.cluster.admin.bootstrap import too_few_voters_warning
 from shardkv.cluster.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.diagnosis.replication import under_replication_warning
-from shardkv.limits import COPIES
+from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import Reason, ReasonKind
 from shardkv.util.text import group_name
 
@@ -56,7 +56,7 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
         )
     elif not group.changing:
         voters = {member.node for member in group.voters}
-        if len(voters) >= (group.replication_factor or COPIES):
+        if len(voters) >= (group.replication_factor or SAFE_REPLICAS):
             return
         if group.replication_factor:
             places = len(voters.union(context.targets(group)))
@@ -73,7 +73,7 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
 
 def report_colocated(context: PlanningContext, group: GroupView) -> None:
     """Warn if a group has an avoidable single point of failure."""
-    if len(group.voters) < COPIES or group.changing or group.is_unjoined:
+    if len(group.voters) < SAFE_REPLICAS or group.changing or group.is_unjoined:
         return  # With fewer replicas, their number is the real problem.
     if risk := context.avoidable_risk([member.node for member in group.voters]):
         where, nodes = risk

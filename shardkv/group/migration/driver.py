@@ -59,7 +59,7 @@ from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.group.server.transfer_source import may_pause
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import CHANGE_ROWS_MAX, CHUNK_BYTES_MAX, COPIES_MAX
+from shardkv.limits import CHANGE_ROWS_MAX, CHUNK_BYTES_MAX, TRANSFERS_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -153,7 +153,7 @@ class _UnresponsiveGroup:
         all transfers one by one, so they stop doing that at the usual limit.
         """
         started = [pull for pull in pulls if not _starts_transfer(pull)]
-        candidates = started if len(started) >= COPIES_MAX else pulls
+        candidates = started if len(started) >= TRANSFERS_MAX else pulls
         return min(candidates, key=lambda pull: (pull.shard <= self.last_shard, pull.shard))
 
 

@@ -44,7 +44,7 @@ from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
 from shardkv.errors import PermissionDenied
 from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
-from shardkv.group.server.group import GroupServer, marked_shards
+from shardkv.group.server.group import GroupServer, shards_with_epochs
 from shardkv.group.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.group.server.read_service import ReadService
 from shardkv.group.server.service import StoreService, decode_or_refuse
@@ -303,7 +303,7 @@ class AuthorizingService:
                 return body
         results = _merge_results(rejected, reply.results)
         epochs: list[int] = []
-        if frame.marks:
+        if frame.wants_epochs:
             remaining_epochs = iter(reply.epochs)
             for at, operation in enumerate(frame.operations):
                 count = _epoch_count([operation])
@@ -461,7 +461,7 @@ def _check_file_record(
 
 def _epoch_count(operations: Sequence[Operation]) -> int:
     """Return the number of epochs in a reply to these operations, if it carries any."""
-    return len(marked_shards(operations, [ShardId(0)] * len(operations)))
+    return len(shards_with_epochs(operations, [ShardId(0)] * len(operations)))
 
 
 def _merge_results(rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:

@@ -52,7 +52,13 @@ from shardctrler.types import ShardId
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.group.statemachine.phases import Phase
-from shardkv.group.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, decode_row, parse_copy_key
+from shardkv.group.statemachine.rows import (
+    DATA,
+    DATA_KEY_BYTES,
+    GENERATIONS,
+    decode_row,
+    parse_prefix,
+)
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
@@ -250,8 +256,8 @@ class ChangeFeed:
             prefix = key[:DATA_KEY_BYTES]
             if prefix not in shards:
                 shards[prefix] = None
-                if COPIES[0] <= prefix < COPIES[1] and prefix.endswith(DATA):
-                    shard, generation = parse_copy_key(prefix)
+                if GENERATIONS[0] <= prefix < GENERATIONS[1] and prefix.endswith(DATA):
+                    shard, generation = parse_prefix(prefix)
                     record = machine.record(shard)
                     if record.generation == generation and record.phase is not Phase.ARRIVING:
                         shards[prefix] = shard
@@ -290,8 +296,8 @@ class ChangeFeed:
         server.refresh_config(request.config_number)
         deadline, expirations = self._loop.time() + request.wait_ms / 1000, self._expirations
         applied = server.replica.applied
-        marks = [position.mark for position in request.positions if position.mark is not None]
-        if not request.wait_ms or any(mark.index > applied for mark in marks):
+        known = [position.seen for position in request.positions if position.seen is not None]
+        if not request.wait_ms or any(seen.index > applied for seen in known):
             try:
                 async with asyncio.timeout(BARRIER_SECONDS):
                     await server.rsm.read()
@@ -315,7 +321,7 @@ class ChangeFeed:
                 if len(body) <= CACHED_REPLY_BYTES_MAX:
                     self._replies[request_key] = body
                 return body
-            if len(marks) < len(request.positions) or self._loop.time() >= deadline:
+            if len(known) < len(request.positions) or self._loop.time() >= deadline:
                 return encode_feed_reply(reply)
             self._replies[request_key] = b""
             await self._wait_for_changes(request, deadline)
@@ -363,16 +369,16 @@ class ChangeFeed:
         machine, recent = self.server.machine, self._ensure_tracking()
         parts: list[ShardChanges] = []
         starts: dict[ShardId, Index] = {}
-        for shards, mark in request.positions:
+        for shards, seen in request.positions:
             for subset, epoch in self._group_by_epoch(shards):
                 if isinstance(epoch, Answer):
                     parts.append(ShardChanges(subset, epoch))
-                elif mark is not None and (mark.epoch != epoch or mark.index < recent.since):
+                elif seen is not None and (seen.epoch != epoch or seen.index < recent.since):
                     parts.append(ShardChanges(subset, HistoryLost()))
                 else:
                     parts.append(ShardChanges(subset, CaughtUp(epoch)))
-                    if mark is not None:
-                        starts |= dict.fromkeys(subset, Index(mark.index))
+                    if seen is not None:
+                        starts |= dict.fromkeys(subset, Index(seen.index))
         applied, rows = self._changed_rows(recent, request, starts)
         leader = self.server.leader()
         address = "" if leader is None else leader.address

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import internals_of
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
@@ -49,7 +50,7 @@ class ChunkOwners:
 
     async def _read_record(self, record: bytes) -> bytes | None:
         try:
-            value = (await self._clerk()._internals.read_row(record, LOOKUP_SECONDS)).value
+            value = (await internals_of(self._clerk()).read_row(record, LOOKUP_SECONDS)).value
             if value is None:
                 return NO_FILE
             name = decode_record(value).key

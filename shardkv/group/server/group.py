@@ -380,7 +380,7 @@ class GroupServer:
         self.refresh_config(frame.config_number)
         # Sample the epochs now as well: a shard that leaves before the reply may report a lower one
         # by then.
-        epochs = self._epochs(operations) if frame.marks else None
+        epochs = self._epochs(operations) if frame.wants_epochs else None
         results: list[Result] = [_UNKNOWN] * len(operations)
         reads: list[int] = []
         writes: list[int] = []
@@ -499,7 +499,7 @@ class GroupServer:
 
     def _epochs(self, operations: Sequence[Operation]) -> list[int]:
         """Return the current epochs of the operations' shards (`protocol/causal_tokens.py`)."""
-        shards = marked_shards(operations, self._shards_of(operations))
+        shards = shards_with_epochs(operations, self._shards_of(operations))
         nshards = self.machine.nshards
         return [self.machine.epoch(shard) if shard < nshards else 0 for shard in shards]
 
@@ -519,7 +519,7 @@ class GroupServer:
         how `ClientInternals.read_row` avoids it in a frame that all versions understand.
         """
         operations = frame.operations
-        may_use_lease = self._uses_leases and len(operations) == 1 and not frame.marks
+        may_use_lease = self._uses_leases and len(operations) == 1 and not frame.wants_epochs
         try:
             if may_use_lease and isinstance(operations[0], Get):
                 await self.rsm.read_with_lease()
@@ -592,15 +592,15 @@ def _has_finish(proposals: Sequence[Proposal]) -> bool:
     return any(type(proposal.command) is Finish for proposal in proposals)
 
 
-def marked_shards(operations: Sequence[Operation], shards: Sequence[ShardId]) -> list[ShardId]:
+def shards_with_epochs(operations: Sequence[Operation], shards: Sequence[ShardId]) -> list[ShardId]:
     """Return the shards whose epochs a reply carries, one per operation or transaction part."""
-    marked: list[ShardId] = []
+    found: list[ShardId] = []
     for operation, shard in zip(operations, shards, strict=True):
         if isinstance(operation, Proposal) and isinstance(operation.command, Commit):
-            marked += [part.shard for part in operation.command.parts]
+            found += [part.shard for part in operation.command.parts]
         else:
-            marked.append(shard)
-    return marked
+            found.append(shard)
+    return found
 
 
 def _fit_in_reply(result: Result, bytes_left: int) -> tuple[Result, int]:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import Refused
 from shardctrler.types import ShardId
-from shardkv.group.server.group import marked_shards
+from shardkv.group.server.group import shards_with_epochs
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX
 from shardkv.protocol.kv import (
     FORMAT,
@@ -107,12 +107,12 @@ def valid_part(method: str, body: bytes) -> ValidOperations | None:
     except BadFrame:
         return None
     # Traces refer to positions in the original frame, so they are dropped.
-    head, rows, marks = fields[:at], fields[at], fields[at + 1 : at + 2]
+    head, rows, wants_epochs = fields[:at], fields[at], fields[at + 1 : at + 2]
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         return None
 
     def frame_of(operations: list[Any]) -> bytes:
-        return pack((FORMAT, *head, operations, *marks))
+        return pack((FORMAT, *head, operations, *wants_epochs))
 
     epochs = [_epoch_count(method, frame_of([row])) for row in rows]
     valid = [row for row, count in zip(rows, epochs, strict=True) if count is not None]
@@ -120,7 +120,7 @@ def valid_part(method: str, body: bytes) -> ValidOperations | None:
         return None
     is_valid = [count is not None for count in epochs]
     has_bad_command = any(type(r) is bytes for r, ok in zip(rows, is_valid, strict=True) if not ok)
-    if marks == [True] and method != KV and has_bad_command:
+    if wants_epochs == [True] and method != KV and has_bad_command:
         # The client expects an epoch for each shard of a transaction, and their number is unknown.
         # It splits a rejected frame and resends the parts.
         return None
@@ -134,6 +134,6 @@ def _epoch_count(method: str, body: bytes) -> int | None:
     try:
         if method == READ:
             return len(decode_read(body).reads)
-        return len(marked_shards(decode_frame(body, method).operations, [ShardId(0)]))
+        return len(shards_with_epochs(decode_frame(body, method).operations, [ShardId(0)]))
     except BadFrame:
         return None

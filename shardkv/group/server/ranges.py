@@ -37,12 +37,12 @@ SEEK_ROWS: Final = 8
 
 
 async def serve_range(
-    server: GroupServer, frame: RangeFrame, *, marks_prefixes: bool = False
+    server: GroupServer, frame: RangeFrame, *, flags_prefixes: bool = False
 ) -> ListReply:
     """Return the requested page of entries from this replica.
 
     Args:
-        marks_prefixes: Whether the request is `list.level` rather than `list.range`.
+        flags_prefixes: Whether the request is `list.level` rather than `list.range`.
     """
     if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return rejection
@@ -50,7 +50,7 @@ async def serve_range(
 
     def merge(reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> Merge:
         if bounds.reverse or bounds.delimiter:
-            return EntryMerge(reader, spans, bounds, skip, marks_prefixes=marks_prefixes)
+            return EntryMerge(reader, spans, bounds, skip, flags_prefixes=flags_prefixes)
         return SmallestKeys(reader, spans, rows_max, skip)
 
     return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
@@ -157,7 +157,7 @@ class EntryMerge:
         spans: Ranges of row keys, one for each shard.
         bounds: Provides the direction and the delimiter.
         skip: The number of bytes that precede the client's key in a row key.
-        marks_prefixes: Whether a common prefix gets an empty value if it has an ordinary key.
+        flags_prefixes: Whether a common prefix gets an empty value if it has an ordinary key.
     """
 
     def __init__(
@@ -167,10 +167,10 @@ class EntryMerge:
         bounds: Bounds,
         skip: int,
         *,
-        marks_prefixes: bool = False,
+        flags_prefixes: bool = False,
     ) -> None:
         self._reader, self._bounds, self._skip = reader, bounds, skip
-        self._marks_prefixes = marks_prefixes
+        self._flags_prefixes = flags_prefixes
         self._marked: dict[bytes, bytes] = {}  # the value of each common prefix that has one
         self._bytes_left = SCAN_BYTES_MAX
         self._rows_left = SCAN_ROWS_MAX + len(spans)
@@ -235,7 +235,7 @@ class EntryMerge:
                     yield row_key[skip:], row
                 elif common != current:
                     current, skipped = common, 0
-                    if self._marks_prefixes and form_of(row_key[skip:]) is None:
+                    if self._flags_prefixes and form_of(row_key[skip:]) is None:
                         self._marked[common] = b""
                     yield common, None
                 else:

@@ -63,7 +63,7 @@ class ReadService:
         transport.serve(READ, self.read)
         transport.serve(LIST, self.list_)
         transport.serve(LIST_RANGE, self.list_range)
-        transport.serve(LIST_LEVEL, partial(self.list_range, marks_prefixes=True))
+        transport.serve(LIST_LEVEL, partial(self.list_range, flags_prefixes=True))
         transport.serve(LIST_EXPORT, self.list_export)
         transport.serve(COUNT, self.count)
         transport.serve(COUNT_USER_KEYS, self.count_user_keys)
@@ -111,13 +111,13 @@ class ReadService:
 
         return await self._scan(frame, answer, encode_list_reply)
 
-    async def list_range(self, body: bytes, *, marks_prefixes: bool = False) -> bytes:
+    async def list_range(self, body: bytes, *, flags_prefixes: bool = False) -> bytes:
         """Serve a request for a page of a range."""
         frame = decode_or_refuse(decode_range, body)
 
         async def answer(server: GroupServer) -> bytes:
             return encode_list_reply(
-                await serve_range(server, frame, marks_prefixes=marks_prefixes)
+                await serve_range(server, frame, flags_prefixes=flags_prefixes)
             )
 
         return await self._scan(frame.page, answer, encode_list_reply)

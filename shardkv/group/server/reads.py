@@ -77,7 +77,7 @@ class ReplicaReads:
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
     async def wait_until_readable(
-        self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, ShardPosition]]
+        self, stale: bool, age_ms_max: int, positions: Sequence[tuple[ShardId, ShardPosition]]
     ) -> ReadRejection | None:
         """Wait until this replica may serve a read and return None, or return a rejection.
 
@@ -86,7 +86,7 @@ class ReplicaReads:
         rsm = self._server.rsm
         if rsm.stop_reason is not None:
             return ReadRejection(ReadFailureReason.UNCONFIRMED)
-        if stale and self.age_ms <= age_ms_max and self._covers_all(marks):
+        if stale and self.age_ms <= age_ms_max and self._covers_all(positions):
             return None
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
@@ -108,13 +108,13 @@ class ReplicaReads:
             else None
         )
 
-    def covers(self, shard: ShardId, mark: ShardPosition) -> bool:
-        """Return whether the shard's applied state is at or beyond the causal token `mark`."""
+    def covers(self, shard: ShardId, position: ShardPosition) -> bool:
+        """Return whether the shard's applied state is at or beyond this causal token."""
         epoch = self._server.machine.epoch(shard)
-        return mark.is_covered_by(epoch, self._server.replica.applied)
+        return position.is_covered_by(epoch, self._server.replica.applied)
 
-    def _covers_all(self, marks: Sequence[tuple[ShardId, ShardPosition]]) -> bool:
-        return all(self.covers(shard, mark) for shard, mark in marks)
+    def _covers_all(self, positions: Sequence[tuple[ShardId, ShardPosition]]) -> bool:
+        return all(self.covers(shard, position) for shard, position in positions)
 
     async def serve(self, frame: ReadFrame) -> ReadReply:
         """Serve a frame of reads."""
@@ -124,26 +124,26 @@ class ReplicaReads:
         shards = [routing(read.key) for read in frame.reads]
         if server.incoming:
             await server.incoming.wait(shards)
-        marks = [
-            (shard, read.mark)
+        positions = [
+            (shard, read.position)
             for shard, read in zip(shards, frame.reads, strict=True)
-            if read.mark.epoch
+            if read.position.epoch
         ]
-        refusal = await self.wait_until_readable(frame.stale, frame.age_ms_max, marks)
+        refusal = await self.wait_until_readable(frame.stale, frame.age_ms_max, positions)
         machine, applied = server.machine, server.replica.applied
         if refusal is not None:
             results: list[Result] = [refusal] * len(shards)
             return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
         results = []
         rows, bytes_left = server.replica.store.reader, REPLY_BYTES_MAX
-        for shard, (key, mark) in zip(shards, frame.reads, strict=True):
+        for shard, (key, position) in zip(shards, frame.reads, strict=True):
             if bytes_left <= 0:
                 results.append(ReadRejection(ReadFailureReason.REPLY_FULL))
                 continue
             found = machine.get(rows, shard, key)
             if isinstance(found, Answer):
                 results.append(machine.with_owner_hint(found, shard))
-            elif mark.epoch and not self.covers(shard, mark):
+            elif position.epoch and not self.covers(shard, position):
                 results.append(ReadRejection(ReadFailureReason.BEHIND, self.age_ms))
             else:
                 bytes_left -= 0 if found.value is None else len(found.value)
@@ -191,8 +191,10 @@ async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListRepl
         raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
     if server.incoming:
         await server.incoming.wait([start.shard for start in starts])
-    marks = [(start.shard, start.mark) for start in starts if start.mark.epoch]
-    refusal = await ReplicaReads(server).wait_until_readable(frame.stale, frame.age_ms_max, marks)
+    positions = [(start.shard, start.position) for start in starts if start.position.epoch]
+    refusal = await ReplicaReads(server).wait_until_readable(
+        frame.stale, frame.age_ms_max, positions
+    )
     if refusal is None:
         return None
     applied = server.replica.applied
@@ -205,25 +207,25 @@ def served_spans(
     """Separate the shards that may be read from those that are rejected.
 
     Returns:
-        A part for each shard, the spans that may be read, and the position of each span among the
+        A part for each shard, the spans that may be read, and the index of each span among the
         parts. The part of such a span is REPLY_FULL until the caller replaces it.
     """
     machine, reads = server.machine, ReplicaReads(server)
     parts: list[ShardPage | Answer | ReadRejection] = []
     spans: list[Range] = []
-    positions: list[int] = []
-    for (shard, _, mark), span in zip(frame.cursors, found, strict=True):
+    indexes: list[int] = []
+    for (shard, _, position), span in zip(frame.cursors, found, strict=True):
         part: ShardPage | Answer | ReadRejection = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
         if isinstance(span, Answer):
             part = machine.with_owner_hint(span, shard)
-        elif mark.epoch and not reads.covers(shard, mark):
+        elif position.epoch and not reads.covers(shard, position):
             part = ReadRejection(ReadFailureReason.BEHIND, reads.age_ms)
         else:
-            positions.append(len(parts))
+            indexes.append(len(parts))
             spans.append(span)
         parts.append(part)
-    return parts, spans, positions
+    return parts, spans, indexes
 
 
 def read_page(
@@ -237,26 +239,26 @@ def read_page(
     """Return a page of the spans in `found`, without yielding to the event loop."""
     machine = server.machine
     shards = [start.shard for start in frame.cursors]
-    parts, spans, positions = served_spans(server, frame, found)
+    parts, spans, indexes = served_spans(server, frame, found)
     rows_max, bytes_max = min(frame.rows_max, LIST_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
         # The value of a write-locked key is undecided, so the page ends before that key.
-        locked = machine.first_locked([shards[at] for at in positions], spans, reverse=reverse)
+        locked = machine.first_locked([shards[at] for at in indexes], spans, reverse=reverse)
         end = None if locked is None else locked[0]
         merger = merge(reader, _truncate_spans(spans, end, reverse), rows_max, DATA_KEY_BYTES)
         rows = merger.take_page(rows_max, bytes_max, frame.values)
         if rows or locked is None:
             break
-        parts[positions[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
-        del positions[locked[1]], spans[locked[1]]
+        parts[indexes[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
+        del indexes[locked[1]], spans[locked[1]]
     pages_by_state: dict[tuple[int, bool], ShardPage] = {}
-    for at, position in enumerate(positions):
+    for at, index in enumerate(indexes):
         if (more := merger.has_more(at)) is not None:
-            page_state = machine.epoch(shards[position]), more or end is not None
+            page_state = machine.epoch(shards[index]), more or end is not None
             if page_state not in pages_by_state:
                 pages_by_state[page_state] = ShardPage(*page_state)
-            parts[position] = pages_by_state[page_state]
+            parts[index] = pages_by_state[page_state]
     return ListReply(
         Status.ANSWERED, machine.config_number, server.replica.applied, tuple(parts), rows
     )
@@ -335,11 +337,11 @@ class SmallestKeys:
             ListEntry, zip(map(_KEY, rows), row_versions(rows), found, strict=False)
         )
 
-    def _read(self, positions: Sequence[int], ranges: Sequence[Range], rows_max: int) -> int:
+    def _read(self, indexes: Sequence[int], ranges: Sequence[Range], rows_max: int) -> int:
         """Read a range of each of these spans. Return how many fitted in the scan budget."""
         found = heads(self._reader, ranges, rows_max, self._bytes_left, self._skip)
-        self._unfinished.difference_update(positions[: len(found)])
-        for at, (rows, is_complete, size) in zip(positions, found, strict=False):
+        self._unfinished.difference_update(indexes[: len(found)])
+        for at, (rows, is_complete, size) in zip(indexes, found, strict=False):
             if rows:
                 self._rows += rows
                 self._last[at] = rows[-1][0]

@@ -6,7 +6,7 @@ from typing import Final
 
 from raft.types import GroupId
 from shardkv.group.server.move_budget import MoveBudget
-from shardkv.limits import COPIES_MAX
+from shardkv.limits import TRANSFERS_MAX
 from shardkv.util.backoff import RateLimit
 
 IDLE_BATCH_CHUNKS: Final = 4
@@ -115,4 +115,4 @@ class TransferThrottle:
         """
         if gid not in self._pulls:
             return True
-        return sum(self._pulls.values()) < COPIES_MAX and not self.is_busy
+        return sum(self._pulls.values()) < TRANSFERS_MAX and not self.is_busy

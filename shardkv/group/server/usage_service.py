@@ -53,7 +53,7 @@ class UsageService:
             raise Refused(INVALID_ARGUMENT, f"shard out of range: the shards are 0 to {last}")
         server.refresh_config(request.config_number)
         reads = ReplicaReads(server)
-        if await reads.wait_until_readable(stale=False, age_ms_max=0, marks=()) is not None:
+        if await reads.wait_until_readable(stale=False, age_ms_max=0, positions=()) is not None:
             return ScanReply()
         started = service.metrics.clock()
         reply = scan_step(server, request.options, request.cursors)

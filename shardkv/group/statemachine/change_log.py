@@ -20,7 +20,7 @@ from typing import Final
 
 from raft.ports import LazyRow, LazyWrite, Reader, Rows
 from raft.types import Index
-from shardkv.group.statemachine.rows import change_counter, change_key, end_of_copy
+from shardkv.group.statemachine.rows import change_counter, change_key, end_of_rows
 
 LATEST_BYTES_MAX: Final = 16 * 1024 * 1024
 """Memory budget for the index of each row's latest change, shared by a group's outgoing shards."""
@@ -120,5 +120,5 @@ class ChangeTrackingRows:
 
 def count_changes(rows: Reader, prefix: bytes) -> int:
     """Return the number of change rows under `prefix`, from the counter of the last one."""
-    last = next(iter(rows.range(prefix, end_of_copy(prefix), reverse=True)), None)
+    last = next(iter(rows.range(prefix, end_of_rows(prefix), reverse=True)), None)
     return 0 if last is None else change_counter(last[0]) + 1

@@ -4,9 +4,10 @@ Invariant (S3, S4): once the destination has staged every chunk up to the end po
 exactly the state that the source froze, including the data, the sessions, their floors and the
 session counter. This holds even though the shard accepts writes during the transfer.
 
-Let S be the state of the shard at the log entry identified by the copy ID. Every row that was put
-or deleted since S is named by a change row, written in the same disk batch as the change. Chunks
-may come from any replica that has applied that entry, and each chunk is read at a different time.
+Let S be the state of the shard at the log entry identified by the transfer ID. Every row that was
+put or deleted since S is named by a change row, written in the same disk batch as the change.
+Chunks may come from any replica that has applied that entry, and each chunk is read at a different
+time.
 
 - A row that has not changed since S has the same value at all times, and some chunk of the initial
   scan contains it.
@@ -27,7 +28,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.statemachine.change_log import ChangeLog
 from shardkv.group.statemachine.rows import change_counter, change_key
 from shardkv.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
-from shardkv.protocol.commands import COPY_END, ROWS_DONE, Chunk, changes_cursor, cursor_counter
+from shardkv.protocol.commands import ROW_KEYS_END, ROWS_DONE, Chunk, changes_cursor, cursor_counter
 from shardkv.types import TransferId
 
 
@@ -65,8 +66,8 @@ def pull(rows: Reader, source: OutgoingShard, cursor: bytes, bytes_max: int) -> 
         changed, next_counter = _read_changed_rows(rows, source, counter, bytes_max)
         found, next_cursor = tuple(sorted(changed.items())), changes_cursor(next_counter)
         left = total - next_counter
-    copy = source.shard, source.number, source.transfer_id
-    chunk = Chunk(*copy, cursor, next_cursor, found, source.level)
+    transfer = source.shard, source.number, source.transfer_id
+    chunk = Chunk(*transfer, cursor, next_cursor, found, source.level)
     return PullResult(chunk, end, left)
 
 
@@ -80,7 +81,7 @@ def _scan_rows(
 ) -> tuple[tuple[tuple[bytes, bytes | None], ...], bytes]:
     found: list[tuple[bytes, bytes | None]] = []
     skip = len(prefix)
-    for key, row in rows.range(prefix + cursor, prefix + COPY_END):
+    for key, row in rows.range(prefix + cursor, prefix + ROW_KEYS_END):
         bytes_left -= len(key) - skip + len(row) + CHUNK_ROW_OVERHEAD_BYTES
         if bytes_left < 0 and found:
             return tuple(found), key[skip:]

@@ -25,7 +25,7 @@ from shardkv.group.statemachine.rows import (
     RECORDS,
     RowDamaged,
     decode_record,
-    end_of_copy,
+    end_of_rows,
     record_shard,
 )
 from shardkv.group.statemachine.shard import live_prefixes
@@ -87,5 +87,5 @@ def _rows_by_shard(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[R
             live = live_prefixes(shard, decode_record(key, row))
         except RowDamaged:
             live = ()  # The damaged record alone makes the digest differ.
-        copies = [rows.range(prefix, end_of_copy(prefix)) for prefix in live]
+        copies = [rows.range(prefix, end_of_rows(prefix)) for prefix in live]
         yield int(shard), chain([(CONFIG_KEY, config), (key, row)], *copies)

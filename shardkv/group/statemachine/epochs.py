@@ -1,7 +1,8 @@
 """Epochs: number ranges that prevent the reuse of versions and IDs after data loss.
 
 A group that was recovered after losing its newest log entries does not know which versions, session
-IDs and copy IDs it issued last. It even reuses log indexes, from which copy IDs are derived.
+IDs and transfer IDs it issued last. It even reuses log indexes, from which transfer IDs are
+derived.
 
 Each configuration therefore owns a disjoint *span* of numbers. After a recovery, new numbers come
 from the span of the configuration that names the recovered group. They are higher than every number
@@ -41,10 +42,10 @@ def config_of_version(version: int) -> ConfigNumber:
 
 
 def renewed_transfer_id(config: ConfigNumber, index: Index) -> TransferId:
-    """Return the copy ID of a transfer that the entry at `index` restarts after a recovery."""
+    """Return the transfer ID of a transfer that the entry at `index` restarts after a recovery."""
     return TransferId(epoch_start(config) + index)
 
 
 def is_renewed(transfer_id: TransferId) -> bool:
-    """Return whether a copy ID was issued by `renewed_transfer_id`. All others are log indexes."""
+    """Return whether `renewed_transfer_id` issued this ID. All others are log indexes."""
     return transfer_id >= CONFIG_SPAN

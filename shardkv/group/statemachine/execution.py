@@ -106,7 +106,7 @@ def apply_buffered_writes(overlay: Overlay, rows: Rows) -> None:
 def run_idempotent(
     machine: OwnedShards,
     held: HeldShard,
-    once: IdempotencyKey,
+    idempotency_key: IdempotencyKey,
     digest: bytes,
     rows: Rows,
     execute: Callable[[], Answer],
@@ -117,7 +117,7 @@ def run_idempotent(
         digest: The digest that identifies the request.
     """
     table = IdempotencyTable(rows, held.prefix, machine.idempotency_keys_max, held.expiry_cursor)
-    recorded = table.lookup(once, digest)
+    recorded = table.lookup(idempotency_key, digest)
     if type(recorded) is bytes:
         return decode_answer(recorded)
     if recorded is not None:
@@ -125,7 +125,7 @@ def run_idempotent(
     if not table.ensure_capacity():
         return Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (machine.idempotency_keys_max,))
     answer = execute()
-    table.record(once, digest, answer.encode())
+    table.record(idempotency_key, digest, answer.encode())
     return answer
 
 

@@ -109,7 +109,7 @@ class IdempotencyTable:
         self._age, self._count = idempotency_stats(rows, prefix)
         self._records_max = records_max
 
-    def lookup(self, once: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
+    def lookup(self, idempotency_key: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
         """Look up the result recorded under an idempotency key.
 
         Args:
@@ -119,7 +119,7 @@ class IdempotencyTable:
             The encoded result, `ReusedKey` if it belongs to a different request, or None if the key
             is unknown or has expired.
         """
-        row = self._rows.get(self._prefix + _RECORD_PREFIX + once.token)
+        row = self._rows.get(self._prefix + _RECORD_PREFIX + idempotency_key.token)
         if row is None:
             return None
         created, stored_digest, answer = _decode_record(row)
@@ -133,15 +133,15 @@ class IdempotencyTable:
         self._save_stats()
         return self._count < self._records_max
 
-    def record(self, once: IdempotencyKey, digest: bytes, answer: bytes) -> None:
+    def record(self, idempotency_key: IdempotencyKey, digest: bytes, answer: bytes) -> None:
         """Record the result of the request with this idempotency key."""
-        key = self._prefix + _RECORD_PREFIX + once.token
+        key = self._prefix + _RECORD_PREFIX + idempotency_key.token
         before = self._rows.get(key)
         if before is not None:  # expired, but not deleted yet
-            self._rows.delete(self._age_key(_decode_record(before)[0], once.token))
+            self._rows.delete(self._age_key(_decode_record(before)[0], idempotency_key.token))
             self._count -= 1
         self._rows.put(key, _HEAD.pack(_FORMAT, self._age, digest) + answer)
-        self._rows.put(self._age_key(self._age, once.token), _FORMAT_BYTE)
+        self._rows.put(self._age_key(self._age, idempotency_key.token), _FORMAT_BYTE)
         self._count += 1
         self._save_stats()
 

@@ -10,22 +10,22 @@ moves shard s from group A to group B.
 
 1. *Configure.* A applies `Configure(n)`, and s becomes MOVING. A keeps serving s, and every row of
    s that a command puts or deletes gets a change row in the same disk batch (`change_log.py`). The
-   index of the `Configure` entry is the *copy ID*, which identifies this transfer.
+   index of the `Configure` entry is the *transfer ID*, which identifies this transfer.
 2. *Transfer.* Any replica of A that has applied that entry can serve chunks: first all rows, then
    the rows named by the change rows. Each chunk is a command in B's log. B stages a chunk only if
    it belongs to the same transfer and starts at the cursor where the previous chunk ended. Late,
    duplicate and reordered chunks therefore change nothing, all replicas of B stage the same data,
-   and a new leader of B can resume. `RestartTransfer` starts over with a new copy ID, and B then
-   stages that transfer from the beginning under a new generation.
-3. *Freeze.* A applies `Freeze(n, copy ID)`. From this entry on, s is LEAVING and none of its rows
-   change. A write that was admitted before the freeze but is applied after it is rejected at apply
-   time by `StoreMachine._mutate`, so safety does not depend on the admission check (S9). The number
-   of change rows is now the transfer's *end position*. It is the same on every replica, and only a
-   replica that has applied the freeze reports it.
-4. *Install.* `Install(n, copy ID, end)` takes effect only if B's cursor is at that end position. B
-   then holds exactly what A froze, including the data, sessions, session counter and floors (S3,
-   S4), and serves s from this entry on. A stopped serving s in step 3, so at most one group serves
-   s at any instant (S1).
+   and a new leader of B can resume. `RestartTransfer` starts over with a new transfer ID, and B
+   then stages that transfer from the beginning under a new generation.
+3. *Freeze.* A applies `Freeze(n, transfer ID)`. From this entry on, s is LEAVING and none of its
+   rows change. A write that was admitted before the freeze but is applied after it is rejected at
+   apply time by `StoreMachine._mutate`, so safety does not depend on the admission check (S9). The
+   number of change rows is now the transfer's *end position*. It is the same on every replica, and
+   only a replica that has applied the freeze reports it.
+4. *Install.* `Install(n, transfer ID, end)` takes effect only if B's cursor is at that end
+   position. B then holds exactly what A froze, including the data, sessions, session counter and
+   floors (S3, S4), and serves s from this entry on. A stopped serving s in step 3, so at most one
+   group serves s at any instant (S1).
 5. *Drop.* A deletes its frozen copy only after a later owner has confirmed, from applied state,
    that it took over s under configuration n or later (`has_taken_over`; S8). `Drop` carries n. If A
    owns s again by then, its record has a higher configuration number and the drop has no effect.
@@ -63,14 +63,14 @@ from shardkv.group.statemachine.rows import (
     RECORDS,
     SESSIONS,
     ShardRecord,
-    copy_prefix,
     decode_config_row,
     decode_level,
     decode_record,
     encode_config_row,
     encode_record,
-    end_of_copy,
-    parse_copy_key,
+    end_of_rows,
+    generation_prefix,
+    parse_prefix,
     record_key,
     record_shard,
 )
@@ -466,7 +466,7 @@ class OwnedShards:
         Returns:
             The shard, or a rejection. STALE_CONFIG means that the shard was dropped because the
             destination or a later owner has installed it. TRANSFER_MISMATCH means that this replica
-            has not reached that configuration or copy ID yet, and the caller should retry.
+            has not reached that configuration or transfer ID yet, and the caller should retry.
         """
         _, shard, number, transfer_id, *_ = request
         if not 0 <= shard < self.nshards:
@@ -496,7 +496,7 @@ class OwnedShards:
     def row_range(self, shard: ShardId) -> tuple[bytes, bytes]:
         """Return the key range `[lo, hi)` of the shard's rows in this group."""
         prefix = self.shards[shard].prefix
-        return prefix, end_of_copy(prefix)
+        return prefix, end_of_rows(prefix)
 
     def change_count(self, shard: ShardId) -> int:
         """Return the number of change rows of an outgoing shard, or 0 for any other shard."""
@@ -638,7 +638,7 @@ class OwnedShards:
 
     def _new_shard(self, shard: ShardId, record: ShardRecord) -> HeldShard:
         sessions = SessionTable(
-            copy_prefix(shard, record.generation) + SESSIONS,
+            generation_prefix(shard, record.generation) + SESSIONS,
             window=self.window,
             sessions_max=self._sessions_max,
         )
@@ -659,9 +659,9 @@ class OwnedShards:
         size = 0
         while self._garbage_cursors and len(deletes) < rows_max and size < GARBAGE_BYTES_MAX:
             prefix = next(iter(self._garbage_cursors))
-            held = self.shards[parse_copy_key(prefix)[0]]
+            held = self.shards[parse_prefix(prefix)[0]]
             assert prefix not in live_prefixes(held.id, held.record), held.record
-            for key, value in rows.range(self._garbage_cursors[prefix], end_of_copy(prefix)):
+            for key, value in rows.range(self._garbage_cursors[prefix], end_of_rows(prefix)):
                 if len(deletes) == rows_max or size >= GARBAGE_BYTES_MAX:
                     self._garbage_cursors[prefix] = key
                     return deletes

@@ -21,8 +21,8 @@ key (below group and install number)      value
 `s` u16 shard, u64 generation, `g`        the prefixes whose keys are tracked for hinted writes;
                                           their tombstones are in `h` ..., their last writers in
                                           `w` ... (`key_history.py`)
-`m` u16 shard, u64 copy ID, u64 counter   a *change row*: the key, without the copy's prefix, of a
-                                          row that was put or deleted since the transfer started
+`m` u16 shard, u64 transfer ID,           a *change row*: the key, without the copy's prefix, of a
+u64 counter                               row that was put or deleted since the transfer started
 ========================================  =========================================================
 
 A *shard copy* is the set of rows that a group stores for one generation of a shard. They all share
@@ -34,9 +34,9 @@ row key, so no client key can address another row.
 Invariant (S8): delayed garbage collection and late chunks never touch live rows. The *generation*
 is the index of the log entry that created the shard copy in this group. Each index is applied once
 and creates at most one copy of a shard, so two copies of a shard in one group never share a prefix.
-The *copy ID*, under which change rows are stored, is the index of the entry that started the
+The *transfer ID*, under which change rows are stored, is the index of the entry that started the
 outgoing transfer, and is unique for the same reason. A recovery allows indexes to be reused, so
-copy IDs issued after one are chosen above all earlier ones (`epochs.py`).
+transfer IDs issued after one are chosen above all earlier ones (`epochs.py`).
 
 A session's *floor* is the lowest sequence number for which its client still awaits a result.
 
@@ -54,13 +54,13 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.commands import COPY_END, COUNTER
+from shardkv.protocol.commands import COUNTER, ROW_KEYS_END
 from shardkv.types import NO_GENERATION, NO_TRANSFER, Generation, Row, TransferId
 
 CONFIG_KEY: Final = b"c"
 RECORDS: Final = (b"r", b"s")
 """The key range `[lo, hi)` of all shard records."""
-COPIES: Final = (b"s", b"t")
+GENERATIONS: Final = (b"s", b"t")
 """The key range `[lo, hi)` of all shard copies, including garbage."""
 CHANGES: Final = (b"m", b"n")
 """The key range `[lo, hi)` of all change rows, including garbage."""
@@ -78,7 +78,7 @@ _RECORD_KEY: Final = Struct(">cH")
 _PREFIX: Final = Struct(">cHQ")
 _VERSION: Final = Struct(">BQ")
 _VERSIONS: Final = Struct(">BQQQ")
-_PREFIX_END: Final = COPY_END * (COUNTER.size + 1)
+_PREFIX_END: Final = ROW_KEYS_END * (COUNTER.size + 1)
 ROW_OVERHEAD_BYTES: Final = _VERSION.size
 DATA_KEY_BYTES: Final = _PREFIX.size + len(DATA)
 """The number of bytes that precede the client's key in the key of a data row."""
@@ -175,7 +175,7 @@ def decode_record(key: bytes, row: bytes) -> ShardRecord:
     return ShardRecord(Phase(phase), *fields[1:])
 
 
-def copy_prefix(shard: ShardId, generation: Generation) -> bytes:
+def generation_prefix(shard: ShardId, generation: Generation) -> bytes:
     """Return the key prefix of all rows of a shard copy."""
     return _PREFIX.pack(b"s", shard, generation)
 
@@ -198,15 +198,15 @@ def change_counter(key: bytes) -> int:
     return counter
 
 
-def parse_copy_key(key: bytes) -> tuple[ShardId, Generation]:
-    """Return the shard and the generation (`COPIES`) or copy ID (`CHANGES`) of a key."""
+def parse_prefix(key: bytes) -> tuple[ShardId, Generation]:
+    """Return the shard and the generation (`GENERATIONS`) or transfer ID (`CHANGES`) of a key."""
     if len(key) < _PREFIX.size:
         raise RowDamaged(key, b"")
     _, shard, generation = _PREFIX.unpack_from(key)
     return ShardId(shard), Generation(generation)
 
 
-def end_of_copy(prefix: bytes) -> bytes:
+def end_of_rows(prefix: bytes) -> bytes:
     """Return a key above all rows under the prefix of a shard copy or of its change rows."""
     return prefix + _PREFIX_END
 

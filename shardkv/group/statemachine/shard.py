@@ -42,18 +42,18 @@ from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     CHANGES,
-    COPIES,
     DATA,
+    GENERATIONS,
     VERSIONS,
     RowDamaged,
     ShardRecord,
     after_prefix,
     changes_prefix,
-    copy_prefix,
     decode_versions,
     encode_versions,
-    end_of_copy,
-    parse_copy_key,
+    end_of_rows,
+    generation_prefix,
+    parse_prefix,
 )
 from shardkv.group.statemachine.transaction_table import TransactionTable
 from shardkv.group.statemachine.ttl import TtlTable
@@ -93,7 +93,7 @@ class HeldShard:
     def __init__(self, shard: ShardId, record: ShardRecord, sessions: SessionTable) -> None:
         self.id = shard
         self.record = record
-        self.prefix = copy_prefix(shard, record.generation)
+        self.prefix = generation_prefix(shard, record.generation)
         self.data_prefix = self.prefix + DATA
         self.versions_key = self.prefix + VERSIONS
         # The highest version issued and the highest version of a deleted key. They match their row
@@ -117,10 +117,10 @@ class HeldShard:
         self.txns = TransactionTable(self.prefix)  # for two-phase commit
 
     def start_change_log(self) -> None:
-        """Start an empty change log for the record's new copy ID.
+        """Start an empty change log for the record's new transfer ID.
 
-        A new copy ID has no change rows yet. Searching for them would step over the leftovers of
-        earlier transfers.
+        A new transfer ID has no change rows yet. Searching for them would step over the leftovers
+        of earlier transfers.
         """
         prefix = changes_prefix(self.id, self.record.transfer_id)
         self.changes = ChangeLog(prefix, len(self.prefix))
@@ -237,7 +237,9 @@ class HeldShard:
 
 def live_prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
     """Return the prefixes of all rows that a record references. Any other rows are garbage."""
-    rows = () if record.generation == NO_GENERATION else (copy_prefix(shard, record.generation),)
+    rows = (
+        () if record.generation == NO_GENERATION else (generation_prefix(shard, record.generation),)
+    )
     changes = (
         (changes_prefix(shard, record.transfer_id),) if record.phase in OUTGOING_PHASES else ()
     )
@@ -246,13 +248,13 @@ def live_prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
 
 def find_garbage(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
     """Yield the prefixes that have rows but are not in `alive`, using one seek per prefix."""
-    for cursor, end in (CHANGES, COPIES):
+    for cursor, end in (CHANGES, GENERATIONS):
         while (found := next(iter(rows.range(cursor, end)), None)) is not None:
-            shard, number = parse_copy_key(found[0])
+            shard, number = parse_prefix(found[0])
             if found[0] < CHANGES[1]:
                 prefix = changes_prefix(shard, TransferId(number))
             else:
-                prefix = copy_prefix(shard, Generation(number))
+                prefix = generation_prefix(shard, Generation(number))
             if prefix not in alive:
                 yield prefix
-            cursor = end_of_copy(prefix)
+            cursor = end_of_rows(prefix)

@@ -370,7 +370,7 @@ class StoreMachine(OwnedShards):
             if held.changes is not None:
                 rows = held.changes.track(rows, self._index)
             locked = held.txns.is_locked(command.key)
-        op, _, session, seq, floor, key, value, if_version, once = command
+        op, _, session, seq, floor, key, value, if_version, idempotency_key = command
         identity = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
         outcome = held.sessions.check(rows, session, seq, floor, identity)
         if outcome is _FRESH:
@@ -378,12 +378,12 @@ class StoreMachine(OwnedShards):
                 return LOCKED  # not recorded, so a retry is evaluated again
             answer = (
                 execution.write(self, held, op, key, value, if_version, rows)
-                if once is None
-                else self._write_idempotent(held, command, once, rows)
+                if idempotency_key is None
+                else self._write_idempotent(held, command, idempotency_key, rows)
             )
             if answer.code is _TOO_MANY_IDEMPOTENCY_KEYS:
                 return answer  # not recorded either
-            is_plain_delete = op is _DELETE and once is None
+            is_plain_delete = op is _DELETE and idempotency_key is None
             if is_plain_delete and answer.code is _OK and held.history.is_tracked(key):
                 answer = Answer(_OK, (0, held.highest_deleted))  # the base of a later hinted write
             held.sessions.record(rows, session, seq, floor, identity, answer)
@@ -395,13 +395,13 @@ class StoreMachine(OwnedShards):
         return execution.session_rejection(self, outcome)
 
     def _write_idempotent(
-        self, held: HeldShard, command: Mutation, once: IdempotencyKey, rows: Rows
+        self, held: HeldShard, command: Mutation, idempotency_key: IdempotencyKey, rows: Rows
     ) -> Answer:
         op, key, value, if_version = command.op, command.key, command.value, command.if_version
         return execution.run_idempotent(
             self,
             held,
-            once,
+            idempotency_key,
             command.digest,
             rows,
             lambda: execution.write(self, held, op, key, value, if_version, rows),
@@ -462,7 +462,7 @@ class StoreMachine(OwnedShards):
         if not held.serves:
             return self.not_served(held)
         rows = self.track_changes(held, rows)
-        _, session, seq, floor, _, once = batch
+        _, session, seq, floor, _, idempotency_key = batch
         digest = batch.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
         if outcome is SequenceCheck.FRESH:
@@ -470,11 +470,11 @@ class StoreMachine(OwnedShards):
                 return LOCKED
             answer = (
                 self._write_all(held, batch.writes, rows)
-                if once is None
+                if idempotency_key is None
                 else execution.run_idempotent(
                     self,
                     held,
-                    once,
+                    idempotency_key,
                     digest,
                     rows,
                     lambda: self._write_all(held, batch.writes, rows),

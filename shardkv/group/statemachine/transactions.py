@@ -105,11 +105,13 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
 def transact_idempotent(
     machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows
 ) -> Answer:
-    assert command.once is not None and len(command.parts) == 1, "guaranteed by the codec"
+    assert command.idempotency_key is not None and len(command.parts) == 1, (
+        "guaranteed by the codec"
+    )
     return execution.run_idempotent(
         machine,
         home,
-        command.once,
+        command.idempotency_key,
         command.content_digest,
         machine.track_changes(home, rows),
         lambda: transact(machine, command.parts, rows),

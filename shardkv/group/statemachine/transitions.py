@@ -1,9 +1,9 @@
 """Transitions of a shard's record for each configuration change and migration step.
 
-Each step carries its configuration number and, if it concerns a transfer, the copy ID. A step that
-is late, duplicated or meant for another transfer returns DONE, STALE_CONFIG or TRANSFER_MISMATCH
-and changes nothing (S7). These functions only compute the new record. The state machine stores it
-and writes the other rows of the step.
+Each step carries its configuration number and, if it concerns a transfer, the transfer ID. A step
+that is late, duplicated or meant for another transfer returns DONE, STALE_CONFIG or
+TRANSFER_MISMATCH and changes nothing (S7). These functions only compute the new record. The state
+machine stores it and writes the other rows of the step.
 """
 
 from typing import Final
@@ -84,10 +84,10 @@ def fence(record: ShardRecord, step: MigrationStep) -> Answer | None:
 def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
     """Accept a chunk at the destination if it is the next one of the transfer being staged (S3).
 
-    A first chunk with a higher copy ID means that the source restarted the transfer and will never
-    freeze the previous one. The new transfer is staged from the beginning under a new generation,
-    so it contains no rows of the previous one. Two transfers must not start in the same log entry,
-    because they would share a generation.
+    A first chunk with a higher transfer ID means that the source restarted the transfer and will
+    never freeze the previous one. The new transfer is staged from the beginning under a new
+    generation, so it contains no rows of the previous one. Two transfers must not start in the same
+    log entry, because they would share a generation.
     """
     if _is_installed(record):
         return DONE  # a duplicate that arrived after the install
@@ -141,9 +141,9 @@ def freeze(record: ShardRecord, step: Freeze) -> Outcome:
 
 
 def restart(record: ShardRecord, step: RestartTransfer, index: Index) -> Outcome:
-    """Restart the transfer at the source under a new copy ID.
+    """Restart the transfer at the source under a new transfer ID.
 
-    A copy ID is a log index and must be unique, so a second start within the same entry is
+    A transfer ID is a log index and must be unique, so a second start within the same entry is
     rejected.
     """
     if record.phase is not Phase.MOVING or record.transfer_id != step.transfer_id:
@@ -165,12 +165,12 @@ def renew(record: ShardRecord, step: RecoverMigration, index: Index) -> Outcome:
 
     - *The shard is outgoing.* The destination may have staged rows that this group has lost, and
       may even have installed the shard. The shard is therefore frozen, and its transfer restarts
-      under a copy ID above any that the lost entries can have issued. The destination then stages
-      it from the beginning or, if it has already installed the shard, confirms that, and the shard
-      is dropped as usual. A plain log index cannot serve as the copy ID, because indexes are reused
-      after a loss. The ID is derived from the recovery's configuration instead, whose number is
-      higher with each recovery. A transfer that was already renewed is left unchanged, because this
-      log contains the entry that renewed it, and hence all earlier entries.
+      under a transfer ID above any that the lost entries can have issued. The destination then
+      stages it from the beginning or, if it has already installed the shard, confirms that, and the
+      shard is dropped as usual. A plain log index cannot serve as the transfer ID, because indexes
+      are reused after a loss. The ID is derived from the recovery's configuration instead, whose
+      number is higher with each recovery. A transfer that was already renewed is left unchanged,
+      because this log contains the entry that renewed it, and hence all earlier entries.
     - *The shard is incoming, and the source no longer has it.* A lost entry installed the shard
       here, and later lost entries may have passed it on. The shard restarts empty. If a later owner
       has the shard, this group finds out when it reaches that owner's configuration.

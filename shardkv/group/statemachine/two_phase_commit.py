@@ -132,7 +132,7 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
         answer = _LOCK_CONFLICT
     elif participants and not home.txns.can_record_commit:
         answer = _LOCK_CONFLICT
-    elif command.once is None:
+    elif command.idempotency_key is None:
         answer = transactions.transact(machine, command.parts, rows)
     else:
         answer = transactions.transact_idempotent(machine, home, command, rows)

@@ -24,6 +24,7 @@ from shardkv.access.rules import denial_error, require_permission
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.internals import ClientInternals, internals_of
 from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListPage
 from shardkv.client.range_delete import key_range, prefix_range
@@ -235,11 +236,16 @@ Store = Clerk | AuthorizedClerk
 """The client that serves a request: the node's own clerk for full access, otherwise a wrapper."""
 
 
+def store_internals(store: Store) -> "ClientInternals | AuthorizedInternals":
+    """Like `internals_of`, whose result type checkers cannot infer for a union."""
+    return store._internals
+
+
 class AuthorizedInternals:
     """The methods of `ClientInternals` that the endpoints may call for a restricted user."""
 
     def __init__(self, store: AuthorizedClerk) -> None:
-        self._store, self._unrestricted = store, store.clerk._internals
+        self._store, self._unrestricted = store, internals_of(store.clerk)
 
     def read_row(self, key: bytes, timeout: float | None = None) -> Awaitable[Row]:
         self._store.require(READ, key)
@@ -307,7 +313,7 @@ class AuthorizedFiles:
         return self._files.list(prefix, **options)
 
     async def recorded_upload(
-        self, key: bytes, once: IdempotencyKey, timeout: float | None = None
+        self, key: bytes, idempotency_key: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
         self._store.require(WRITE, key)
-        return await self._files.recorded_upload(key, once, timeout)
+        return await self._files.recorded_upload(key, idempotency_key, timeout)

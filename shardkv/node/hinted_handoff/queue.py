@@ -33,6 +33,7 @@ from shardkv.client.engine.deliveries import (
     OutcomeExpired,
     Superseded,
 )
+from shardkv.client.internals import internals_of
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.node.hinted_handoff import writes
 from shardkv.node.hinted_handoff.replicas import KeyState, Replicas
@@ -511,7 +512,7 @@ class HintedWriteQueue:
 
     async def _resolve_conflict(self, key: bytes) -> KeyHints | None:
         """Make the head a sibling, unless the key already has the value that it would write."""
-        row = await self._clerk._internals.read_row(key)
+        row = await internals_of(self._clerk).read_row(key)
         hints = self._hints[key]
         if row.value != hints.head.value:
             return writes.after_conflict(hints, self._rng.randbytes(ID_BYTES))

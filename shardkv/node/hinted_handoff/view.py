@@ -19,6 +19,7 @@ from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.group_calls import Network
+from shardkv.client.internals import internals_of
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.node.hinted_handoff.replicas import KeyState, Replicas
@@ -92,7 +93,7 @@ class NodeView:
         found = await self.key_state(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.key_state(key) is None:
             with suppress(ShardKVError):  # the cached write is still a valid result
-                row = await self._clerk._internals.read_row(key, seconds)
+                row = await internals_of(self._clerk).read_row(key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
                     self._evict(key)
                     return found if reader.writer else _state_from_row(row)
@@ -119,7 +120,7 @@ class NodeView:
                 while (found := await self._peek_any(key, reader, old_nodes)) is None:
                     # A 0.3.0 node serves only ordinary stale reads, which lack the horizon. This
                     # read also refreshes the configuration if the shard has moved.
-                    row = await self._clerk._internals.read_stale_row(key)
+                    row = await internals_of(self._clerk).read_stale_row(key)
                     if old_nodes or not reader.writer:
                         return _state_from_row(row)
                     await asyncio.sleep(HEDGE_SECONDS)

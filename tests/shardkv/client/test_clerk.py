@@ -236,7 +236,7 @@ def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
         other = next(at for at, shard in enumerate(shards) if shard != shards[0])
 
         with pytest.raises(NotOneShard, match=r"one shard\. Use a common \{tag\}") as caught:
-            await clerk.batch([Put(key, "v") for key in keys], once="a name")
+            await clerk.batch([Put(key, "v") for key in keys], idempotency_key="a name")
 
         assert caught.value.operation == other
         assert store.frames == []
@@ -951,7 +951,7 @@ def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
         store.fates.append(fate)
 
         with pytest.raises(error):
-            await clerk.append(KEY, b"w", once=IdempotencyKey(b"n" * TOKEN_BYTES))
+            await clerk.append(KEY, b"w", idempotency_key=IdempotencyKey(b"n" * TOKEN_BYTES))
 
         assert store.value(KEY) == b"v"
 

@@ -78,13 +78,13 @@ def test_wall_clock_set_back_expires_no_keys(tmp_path: Path, passing: list[float
 
 def test_idempotent_write_with_ttl_is_applied_once(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
-        assert kv.put("k", "v", ttl=60, once="first") == 1
-        assert kv.put("k", "v", ttl=60, once="first") == 1
+        assert kv.put("k", "v", ttl=60, idempotency_key="first") == 1
+        assert kv.put("k", "v", ttl=60, idempotency_key="first") == 1
         with pytest.raises(shardkv.IdempotencyKeyReused):
-            kv.put("k", "v", ttl=61, once="first")
-        assert kv.append("k", "w", ttl=60, once="second") == 2
+            kv.put("k", "v", ttl=61, idempotency_key="first")
+        assert kv.append("k", "w", ttl=60, idempotency_key="second") == 2
         with pytest.raises(shardkv.NotOneShard):
-            kv.batch([Put(f"k{at}", "", ttl=9) for at in range(20)], once="third")
+            kv.batch([Put(f"k{at}", "", ttl=9) for at in range(20)], idempotency_key="third")
         assert kv.get("k1") is None
 
 

@@ -67,7 +67,9 @@ def test_requested_replicas_is_derived_from_cluster_file(
     tmp_path: Path, nodes: str, controller: str, copies: int, asked: int
 ) -> None:
     places = {name: place(7400 + 10 * at, name) for at, name in enumerate(nodes.split())}
-    file = replace(WRITTEN, nodes=places, controller=tuple(controller.split()), copies=copies)
+    file = replace(
+        WRITTEN, nodes=places, controller=tuple(controller.split()), replication_factor=copies
+    )
     file.write(tmp_path)
 
     assert cluster_file.read(tmp_path / "cluster.yaml").requested_replicas == asked

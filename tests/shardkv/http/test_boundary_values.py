@@ -14,7 +14,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.transactions import json_keys, parse_batch
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, KIB, TRANSACTION_OPERATIONS_MAX
-from shardkv.protocol.commands import ONCE_BYTES_MAX
+from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX
 from tests.support.http import JSON, Answer, World, with_world
 
 
@@ -31,8 +31,11 @@ LIMITS: dict[str, tuple[Callable[[int], object], int]] = {
     "batch": (deletes, BATCH_OPERATIONS_MAX),
     "version": (lambda n: deletes(1, if_version=n), INTEGER_MAX),
     "keys": (lambda n: json_keys(["k"] * n, "keys"), TRANSACTION_OPERATIONS_MAX),
-    "idempotency key": (lambda n: idempotency_key(b"x" * n), ONCE_BYTES_MAX),
-    "quoted idempotency key": (lambda n: idempotency_key(b'"%b"' % (b"x" * n)), ONCE_BYTES_MAX),
+    "idempotency key": (lambda n: idempotency_key(b"x" * n), IDEMPOTENCY_KEY_BYTES_MAX),
+    "quoted idempotency key": (
+        lambda n: idempotency_key(b'"%b"' % (b"x" * n)),
+        IDEMPOTENCY_KEY_BYTES_MAX,
+    ),
 }
 
 

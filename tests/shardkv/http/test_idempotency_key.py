@@ -24,7 +24,7 @@ def test_one_pair_of_quotes_is_stripped() -> None:
     for given in (b"x", b'"x"', b'""x""', b'"x', b'""', b'"'):
         found = parse_idempotency_key(Headers([(b"idempotency-key", given)]))
         assert found is not None
-        tokens[given] = found.once
+        tokens[given] = found.current
 
     assert tokens[b"x"] == tokens[b'"x"'] == IdempotencyKey.named(b"x")
     assert len(dict.fromkeys(tokens.values())) == 5
@@ -54,8 +54,8 @@ def test_quoted_key_recorded_by_0_1_is_still_deduplicated(
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
         assert clerk is not None
-        await clerk.append("log", "paid ", once='"order-7"')
-        await clerk.batch([Append("{t}log", "both ")], once='"order-8"')
+        await clerk.append("log", "paid ", idempotency_key='"order-7"')
+        await clerk.batch([Append("{t}log", "both ")], idempotency_key='"order-8"')
 
         again = await http.ask("POST", "/append/log", b"paid ", named('"order-7"'))
         assert (again.status, again.headers["etag"]) == (204, '"1"')
@@ -86,7 +86,7 @@ def test_old_and_new_nodes_apply_a_request_once_during_an_upgrade(
 
         async def old() -> Any:
             await asyncio.sleep(order * 0.002)
-            return await clerk.append("log", "paid ", once='"order-7"')
+            return await clerk.append("log", "paid ", idempotency_key='"order-7"')
 
         async def new() -> Any:
             await asyncio.sleep(0.004)

@@ -362,13 +362,15 @@ def test_idempotency_keys_expire_by_leader_measured_time(
 
         shard = SlotRouting(4)(b"k")
         name = commands.IdempotencyKey(b"n" * commands.TOKEN_BYTES)
-        assert await clerk.append(b"k", b"x", once=name) == 1
+        assert await clerk.append(b"k", b"x", idempotency_key=name) == 1
         await asyncio.sleep(idempotency.AGE_STEP_SECONDS * 2 + SURVEY_SECONDS * 2)
         age, known = names()
         assert (
             known == 1 and 0 < age <= (idempotency.AGE_STEP_SECONDS * 2 + SURVEY_SECONDS * 2) * 1000
         )
-        assert await clerk.append(b"k", b"x", once=name) == 1, "the retry is deduplicated"
+        assert await clerk.append(b"k", b"x", idempotency_key=name) == 1, (
+            "the retry is deduplicated"
+        )
 
         await asyncio.sleep(2_000)
 
@@ -376,7 +378,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
         grown = names()[0]
         await asyncio.sleep(idempotency.AGE_STEP_SECONDS * 3)
         assert names() == (grown, 0), "a shard without idempotency keys needs no log entries"
-        assert await clerk.append(b"k", b"x", once=name) == 2
+        assert await clerk.append(b"k", b"x", idempotency_key=name) == 2
 
     with_cluster(scenario)
 

@@ -125,7 +125,7 @@ def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
         assert (caught.value.operation, caught.value.version) == (1, 1)
         scattered = [shardkv.Put(f"key {number}", "") for number in range(50)]
         with pytest.raises(shardkv.NotOneShard, match=r"\{tag\}"):
-            kv.batch(scattered, once="a name")
+            kv.batch(scattered, idempotency_key="a name")
         assert kv.get("key 0") is None
         assert len(kv.batch(scattered)) == 50, "one group owns all the shards"
         assert kv.get("key 49") == b""

@@ -28,7 +28,9 @@ def test_every_feature_works(tmp_path: Path) -> None:
         assert set(kv.shards_of([f"{n}" for n in range(99)])) == {0, 1, 2, 3}
         kv.txn([shardkv.Version("a", 0)], [shardkv.Put("a", "1"), shardkv.Add("b", 2)])
         assert kv.get_many(["a", "b"]) == {"a": b"1", "b": b"2"}
-        assert kv.append("a", "!", once="job") == kv.append("a", "!", once="job")
+        assert kv.append("a", "!", idempotency_key="job") == kv.append(
+            "a", "!", idempotency_key="job"
+        )
         kv.put("code", "0")  # The expiry is then a change even if the watch skips the next write.
         with kv.watch(key="code") as changes:
             kv.put("code", "1", ttl=0.05)

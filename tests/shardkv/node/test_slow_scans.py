@@ -47,7 +47,7 @@ class Node:
     async def stored_bytes(self) -> int:
         """Return the size of the rows and tombstones in the key ranges of users' data."""
         await self.disk.flush()
-        # The one group's rows start with 17 bytes, followed by those of `copy_prefix`.
+        # The one group's rows start with 17 bytes, followed by those of `generation_prefix`.
         copies = {key[:28] for key, _ in self.disk.range(b"d", b"e") if key[17:18] == b"s"}
         return sum(self.disk.size(copy + b"d", copy + b"e") for copy in copies)
 

@@ -196,7 +196,7 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param([1, 11, 0, [[1]]], BadCommand, id="a session without its figure"),
         pytest.param([1, 20, "config"], BadCommand, id="a configuration that is text"),
         pytest.param(changed(CHUNK, 3, 0), BadCommand, id="configuration 0"),
-        pytest.param(changed(CHUNK, 4, 0), BadCommand, id="copy id 0"),
+        pytest.param(changed(CHUNK, 4, 0), BadCommand, id="transfer id 0"),
         pytest.param(changed(CHUNK, 5, b"db"), BadCommand, id="a row before the cursor"),
         pytest.param(changed(CHUNK, 6, b"db"), BadCommand, id="a row at the next cursor"),
         pytest.param(changed(CHUNK, 6, b""), BadCommand, id="a cursor that does not go on"),
@@ -401,7 +401,7 @@ def test_answers_round_trip_within_size_limit(answer: Answer) -> None:
 
 def test_long_answer_round_trips() -> None:
     """A transaction's result can be long, and no session records it."""
-    answer = Answer(Code.OK, (MAX,) * limits.FACTS_MAX)
+    answer = Answer(Code.OK, (MAX,) * limits.DETAILS_MAX)
 
     assert decode_answer(answer.encode()) == answer
 

@@ -6,7 +6,7 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SLOTS
-from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 
 S1, S2 = ShardId(1), ShardId(2)
 CLUSTER = b"c" * 16
@@ -27,7 +27,7 @@ def test_mark_coverage_compares_epoch_and_applied_index(
     epoch: int, applied: int, covered: bool
 ) -> None:
     assert ShardPosition(4, 100).is_covered_by(epoch, applied) is covered
-    assert NO_MARK.is_covered_by(epoch, applied), "an empty mark accepts any replica state"
+    assert NO_POSITION.is_covered_by(epoch, applied), "an empty mark accepts any replica state"
 
 
 def test_read_session_marks_are_monotonic() -> None:
@@ -35,11 +35,11 @@ def test_read_session_marks_are_monotonic() -> None:
     session.note(S1, 4, 100)
     session.note(S1, 4, 90)
     session.note(S1, 3, 10**6)
-    assert session.mark(S1) == ShardPosition(4, 100)
+    assert session.position(S1) == ShardPosition(4, 100)
 
     session.note(S1, 5, 7)
 
-    assert (session.mark(S1), session.mark(S2)) == (ShardPosition(5, 7), NO_MARK)
+    assert (session.position(S1), session.position(S2)) == (ShardPosition(5, 7), NO_POSITION)
 
 
 def test_read_session_round_trips_through_token() -> None:
@@ -49,9 +49,12 @@ def test_read_session_round_trips_through_token() -> None:
 
     again = ReadSession(CLUSTER, str(session))
 
-    assert (again.mark(S1), again.mark(S2)) == (ShardPosition(4, 100), ShardPosition(5, 2**62))
+    assert (again.position(S1), again.position(S2)) == (
+        ShardPosition(4, 100),
+        ShardPosition(5, 2**62),
+    )
     assert str(again) == str(session)
-    assert ReadSession(CLUSTER, str(ReadSession(CLUSTER))).mark(S1) == NO_MARK
+    assert ReadSession(CLUSTER, str(ReadSession(CLUSTER))).position(S1) == NO_POSITION
 
 
 def test_token_with_marks_for_every_shard_is_accepted() -> None:
@@ -59,7 +62,7 @@ def test_token_with_marks_for_every_shard_is_accepted() -> None:
     for shard in range(SLOTS):
         session.note(ShardId(shard), 2**62, 2**62)
 
-    assert ReadSession(CLUSTER, str(session)).mark(ShardId(SLOTS - 1)) == ShardPosition(
+    assert ReadSession(CLUSTER, str(session)).position(ShardId(SLOTS - 1)) == ShardPosition(
         2**62, 2**62
     )
 

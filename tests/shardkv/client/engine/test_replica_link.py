@@ -161,7 +161,7 @@ def test_read_advances_the_session_mark() -> None:
     async def scenario(group: Group) -> None:
         session = ReadSession(bytes(16))
         await group.ask("spread", marks=session)
-        assert session.mark(ShardId(3)) == ShardPosition(4, 100)
+        assert session.position(ShardId(3)) == ShardPosition(4, 100)
 
     told(lambda to: SERVED, scenario)
 

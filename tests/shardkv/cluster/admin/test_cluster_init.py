@@ -98,8 +98,13 @@ def test_cluster_file_follows_address_edited_in_node_settings(tmp_path: Path) ->
 
 def test_one_node_is_a_cluster_of_single_voters() -> None:
     file = new_cluster_file(ClusterOptions(data=Path("/data"), nodes=1), "ab" * 16)
-    assert file.copies == 3, "the other replicas are added when nodes join"
-    assert new_cluster_file(ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
+    assert file.replication_factor == 3, "the other replicas are added when nodes join"
+    assert (
+        new_cluster_file(
+            ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16
+        ).replication_factor
+        == 1
+    )
 
     assert [wish.nodes for wish in group_specs(file)] == [("n1",)] * 2
 

@@ -40,7 +40,7 @@ from tests.support.stores import S0, S1, S2, C, History, configure
 
 # Shard 0 always moves and shard 1 never does. Shard 2 moves in the cases that say so.
 TESTED, SETUP, BACKGROUND, OWNED = 1, 2, 3, 4  # sessions
-ONCE, OTHER_ONCE = c.IdempotencyKey.named(b"once"), c.IdempotencyKey.named(b"other")
+REQUEST, OTHER_REQUEST = c.IdempotencyKey.named(b"once"), c.IdempotencyKey.named(b"other")
 TXN = c.TransactionId(S1, TESTED, 1)
 """A transaction that shard 1 coordinates."""
 LOCK = b"{jobs}" + CLAIM + b"0" * 32
@@ -60,16 +60,20 @@ def delete(key, if_version=None):
     return BatchWrite(Op.DELETE, key, b"", if_version)
 
 
-def single(write, once=None, seq=1, floor=1, session=TESTED):
-    return c.Mutation(write.op, S0, session, seq, floor, *write[1:4], once)
+def single(write, idempotency_key=None, seq=1, floor=1, session=TESTED):
+    return c.Mutation(write.op, S0, session, seq, floor, *write[1:4], idempotency_key)
 
 
-def batch(*writes, once=None, seq=1, floor=1, session=TESTED):
-    return c.Batch(S0, session, seq, floor, writes, once)
+def batch(*writes, idempotency_key=None, seq=1, floor=1, session=TESTED):
+    return c.Batch(S0, session, seq, floor, writes, idempotency_key)
 
 
-def commit(*writes, checks=(), participants=(), once=None, seq=1, floor=1, session=TESTED):
-    return c.Commit(S0, session, seq, floor, (Participant(S0, checks, writes),), participants, once)
+def commit(
+    *writes, checks=(), participants=(), idempotency_key=None, seq=1, floor=1, session=TESTED
+):
+    return c.Commit(
+        S0, session, seq, floor, (Participant(S0, checks, writes),), participants, idempotency_key
+    )
 
 
 def across(*shards, write=put(b"a")):  # noqa: B008 - immutable
@@ -114,7 +118,7 @@ FINISH, ABORT = c.Finish(S0, TXN, True), c.Finish(S0, TXN, False)
 LOCKED_Z = prepare(put(b"z"), session=SETUP, seq=3)
 PIECES = (prepare(put(b"a"), is_piece=True), prepare(delete(b"z"), seq=2, is_piece=True))
 OLD_RECORD = (
-    single(put(b"a"), ONCE, session=SETUP, seq=2),
+    single(put(b"a"), REQUEST, session=SETUP, seq=2),
     *[c.AdvanceShardAge(S0, c.AGE_STEP_MS_MAX)] * (RETENTION_MS // c.AGE_STEP_MS_MAX - 1),
 )
 """An idempotency record that the next `AdvanceShardAge` expires."""
@@ -169,11 +173,11 @@ TRANSACTION_WRITES = {
 }
 CARRIERS = {
     "Mutation": lambda write: Case(single(write)),
-    "idempotent Mutation": lambda write: Case(single(write, ONCE)),
+    "idempotent Mutation": lambda write: Case(single(write, REQUEST)),
     "Batch": lambda write: Case(batch(write)),
-    "idempotent Batch": lambda write: Case(batch(write, once=ONCE)),
+    "idempotent Batch": lambda write: Case(batch(write, idempotency_key=REQUEST)),
     "Commit": lambda write: Case(commit(write)),
-    "idempotent Commit": lambda write: Case(commit(write, once=ONCE)),
+    "idempotent Commit": lambda write: Case(commit(write, idempotency_key=REQUEST)),
     "Commit with participants": lambda write: Case(commit(write, participants=(S1,))),
     "Prepare": lambda write: Case(prepare(write)),
     "Finish": lambda write: Case(FINISH, (prepare(write),)),
@@ -218,10 +222,10 @@ CASES = {
     ),
     "Mutation: beyond the lazy digest": Case(single(put(b"a", b"v" * 600))),
     "Mutation: idempotent retry by another client": Case(
-        single(append(b"a"), ONCE), (single(append(b"a"), ONCE, session=SETUP, seq=2),)
+        single(append(b"a"), REQUEST), (single(append(b"a"), REQUEST, session=SETUP, seq=2),)
     ),
     "Mutation: reused idempotency key": Case(
-        single(append(b"z"), ONCE), OLD_RECORD[:1], Code.IDEMPOTENCY_KEY_REUSED
+        single(append(b"z"), REQUEST), OLD_RECORD[:1], Code.IDEMPOTENCY_KEY_REUSED
     ),
     "Batch: several writes": Case(batch(*SEVERAL)),
     "Batch: at feature level 1": Case(batch(*SEVERAL), level=1),
@@ -444,7 +448,14 @@ AFTERWARD = (
     c.OpenSession(S0),
     c.ExpireKeys(S0, 6500, 0, len(MANY)),
     *[FINISH] * 2,
-    batch(put(b"probe"), delete(b"h/a"), append(b"m"), once=OTHER_ONCE, session=SETUP, seq=9),
+    batch(
+        put(b"probe"),
+        delete(b"h/a"),
+        append(b"m"),
+        idempotency_key=OTHER_REQUEST,
+        session=SETUP,
+        seq=9,
+    ),
     c.ExpireKeys(S0, 99_000, 0, len(MANY)),
 )
 """Commands whose effects depend on the new owner's TTL index, locks, versions and counters."""

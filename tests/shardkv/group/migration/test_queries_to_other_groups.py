@@ -18,7 +18,7 @@ from shardkv.group.migration.plan import Pull
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import COPIES_MAX
+from shardkv.limits import TRANSFERS_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, RestartTransfer
 from shardkv.types import NO_TRANSFER, Generation, TransferId
@@ -82,7 +82,9 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
     )
 
 
-@pytest.mark.parametrize(("started", "probed"), [(COPIES_MAX - 1, 8), (COPIES_MAX, COPIES_MAX)])
+@pytest.mark.parametrize(
+    ("started", "probed"), [(TRANSFERS_MAX - 1, 8), (TRANSFERS_MAX, TRANSFERS_MAX)]
+)
 def test_probes_start_no_transfers_beyond_the_limit(started: int, probed: int) -> None:
     pulls = [
         Pull(ShardId(at), NUMBER, GroupId(2), TransferId(7) if at < started else NO_TRANSFER, b"")

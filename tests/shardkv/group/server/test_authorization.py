@@ -21,7 +21,7 @@ from shardkv.errors import OutcomeUnknown
 from shardkv.group.statemachine.rows import owner_key
 from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.protocol import change_feed, kv, lists, locks, reads
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -284,7 +284,7 @@ def test_list_stays_within_its_prefix_for_any_cursor() -> None:
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
         for after, listed in ((None, keys[1:2]), (b"a", keys[1:2]), (b"x", [])):
-            starts = (lists.ShardCursor(0, after, NO_MARK),)
+            starts = (lists.ShardCursor(0, after, NO_POSITION),)
             asked = lists.encode_list(
                 lists.ListFrame(gid, 0, False, 0, b"web/", True, 9, 999, starts)
             )
@@ -607,13 +607,13 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
             (0,), lists.ShardPosition(server.machine.epoch(0), server.replica.applied)
         )
         page = lists.ListFrame(
-            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
+            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NO_POSITION),)
         )
         put = encode(Mutation(Op.PUT, 0, session, 1, 1, key, b"new"))
         asked = {
-            kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], marks=True),
+            kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], wants_epochs=True),
             reads.READ: reads.encode_read(
-                reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_MARK),))
+                reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_POSITION),))
             ),
             lists.LIST: lists.encode_list(page),
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.commands import (
     BatchWrite,
     Finish,
@@ -45,7 +45,7 @@ def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
     after: dict[ShardId, bytes | None] = dict.fromkeys(sessions)
     listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     while after:
-        starts = tuple(ShardCursor(shard, key, NO_MARK) for shard, key in after.items())
+        starts = tuple(ShardCursor(shard, key, NO_POSITION) for shard, key in after.items())
         reply = list_reply(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
         keys = [row.key for row in reply.rows]
         assert keys == sorted(keys)

@@ -21,9 +21,9 @@ from shardkv.group.server.transfer_throttle import IDLE_BATCH_CHUNKS, TransferTh
 from shardkv.limits import (
     BUSY_CHUNK_BYTES,
     CHUNK_BYTES_MAX,
-    COPIES_MAX,
     MOVE_BUDGET_PERCENT,
     PACED_CHANGES_MAX,
+    TRANSFERS_MAX,
 )
 from shardkv.protocol.commands import changes_cursor
 
@@ -158,7 +158,7 @@ def test_groups_share_the_limit_on_pulls_but_each_gets_one() -> None:
     async def main() -> None:
         operations, one, two = 0, GroupId(1), GroupId(2)
         throttle = TransferThrottle(lambda: operations, asyncio.get_running_loop().time)
-        throttle.record_pulls(one, COPIES_MAX)
+        throttle.record_pulls(one, TRANSFERS_MAX)
         assert [throttle.may_start_pull(one), throttle.may_start_pull(two)] == [False, True]
         throttle.record_pulls(two, 1)
         assert not throttle.may_start_pull(two)

@@ -10,7 +10,7 @@ from labrpc.sim.loop import run
 from shardkv.group.server import ranges
 from shardkv.group.server.ranges import EntryMerge, serve_count, serve_range
 from shardkv.group.statemachine.rows import encode_row
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.protocol.ranges import (
@@ -80,7 +80,7 @@ def replica_with(*keys: bytes) -> Any:
 
 
 def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> RangeFrame:
-    cursors = (ShardCursor(S0, after, NO_MARK),)
+    cursors = (ShardCursor(S0, after, NO_POSITION),)
     return RangeFrame(ListFrame(A, 1, True, 1000, prefix, False, 100, 10**6, cursors), bounds)
 
 

@@ -14,7 +14,7 @@ from shardctrler.types import ShardId
 from shardkv.group.server.group import REPLY_BYTES_MAX, IncomingShardWaiters
 from shardkv.group.server.reads import ReplicaReads
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.protocol.causal_tokens import NO_MARK, ShardPosition
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
     ListEntry,
@@ -50,7 +50,7 @@ G, S = GroupId(1), ShardId(3)
 
 def test_read_request_and_reply_round_trip() -> None:
     questions = (
-        KeyRead(b"a", NO_MARK),
+        KeyRead(b"a", NO_POSITION),
         KeyRead(b"\xff" * KEY_BYTES_MAX, ShardPosition(3, INTEGER_MAX)),
     )
     frame = ReadFrame(G, 7, True, 1500, questions)
@@ -68,7 +68,7 @@ def test_read_request_and_reply_round_trip() -> None:
 
 
 def test_list_request_and_reply_round_trip() -> None:
-    starts = (ShardCursor(S, None, NO_MARK), ShardCursor(ShardId(4), b"k", ShardPosition(2, 9)))
+    starts = (ShardCursor(S, None, NO_POSITION), ShardCursor(ShardId(4), b"k", ShardPosition(2, 9)))
     frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
     assert decode_list(encode_list(frame)) == frame
 
@@ -184,7 +184,7 @@ class FakeServer:
 
 
 def confirm(
-    server: FakeServer, *, stale: bool, age_ms: int = 0, mark: ShardPosition = NO_MARK
+    server: FakeServer, *, stale: bool, age_ms: int = 0, mark: ShardPosition = NO_POSITION
 ) -> Any:
     reads = ReplicaReads(server)  # type: ignore[arg-type]
     marks = [(S, mark)] if mark.epoch else []
@@ -265,7 +265,7 @@ def test_reads_beyond_the_reply_size_limit_get_reply_full() -> None:
 
     server = Large()
     server.replica.store = server  # type: ignore[attr-defined]
-    questions = tuple([KeyRead(b"%d" % n, NO_MARK) for n in range(9)])
+    questions = tuple([KeyRead(b"%d" % n, NO_POSITION) for n in range(9)])
     frame = ReadFrame(G, 0, True, 5000, questions)
     reply = run(ReplicaReads(server).serve(frame))  # type: ignore[arg-type]
 
@@ -293,7 +293,7 @@ def test_read_of_an_incoming_shard_waits_for_the_install() -> None:
         server.incoming = IncomingShardWaiters()  # type: ignore[attr-defined]
         server.incoming.hold(S)  # type: ignore[attr-defined]
         asyncio.get_running_loop().call_later(0.05, server.incoming.release, S)  # type: ignore[attr-defined]
-        frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NO_MARK),))
+        frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NO_POSITION),))
         reply = await ReplicaReads(server).serve(frame)  # type: ignore[arg-type]
         assert reply.results == (ServedRow(Row(b"in", KeyVersion(1)), 4),)
 

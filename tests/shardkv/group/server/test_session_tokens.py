@@ -61,7 +61,7 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
             cast(Any, replica), cast(Any, rsm), group.machine, cast(Any, feed), routing
         )
         write = put(session, 1, key, b"v")
-        frame = Frame(A, 2, (Get(key), Proposal(encode(write), write)), marks=True)
+        frame = Frame(A, 2, (Get(key), Proposal(encode(write), write)), wants_epochs=True)
         answer = asyncio.ensure_future(server.handle_frame(frame))
         await asyncio.sleep(0.01)
 

@@ -10,7 +10,7 @@ from raft.ports import Rows
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.server.group import ProposalFilter
 from shardkv.group.statemachine import batches, execution
-from shardkv.group.statemachine.rows import RowDamaged, copy_prefix
+from shardkv.group.statemachine.rows import RowDamaged, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import BATCH_OPERATIONS_MAX, SESSION_WINDOW, VALUE_BYTES_MAX
@@ -226,7 +226,9 @@ def test_batch_results_are_deleted_when_the_session_expires(group: Group) -> Non
 def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
     """A retry from any session gets the original versions. Another request cannot reuse the key."""
     name = IdempotencyKey(b"\xff" * TOKEN_BYTES)
-    asked = batch(1, 1, write(APPEND, b"a", b"x"), write(APPEND, b"b", b"x"))._replace(once=name)
+    asked = batch(1, 1, write(APPEND, b"a", b"x"), write(APPEND, b"b", b"x"))._replace(
+        idempotency_key=name
+    )
     second = group.open()
     assert group.apply(asked) == ok(1, 1)
     group.apply(put(1, 2, b"a", b"later"))
@@ -235,7 +237,7 @@ def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
     assert group.apply(asked._replace(session=second)) == ok(1, 1), (
         "the session now deduplicates the retry"
     )
-    other = batch(second, 2, write(APPEND, b"a", b"x"))._replace(once=name)
+    other = batch(second, 2, write(APPEND, b"a", b"x"))._replace(idempotency_key=name)
     assert group.apply(other) == Answer(Code.IDEMPOTENCY_KEY_REUSED)
     assert group.get(b"a") == row(b"later", 2)
 
@@ -243,7 +245,7 @@ def test_idempotent_batch_is_applied_once_across_sessions(group: Group) -> None:
 def test_a_damaged_row_stops_the_replica(group: Group) -> None:
     asked = batch(1, 1, write(PUT, b"k", b"v"))
     group.apply(asked)
-    key = copy_prefix(S0, group.machine.record(S0).generation) + b"b" + (1).to_bytes(8, "big")
+    key = generation_prefix(S0, group.machine.record(S0).generation) + b"b" + (1).to_bytes(8, "big")
     whole = group.rows.map[key]
 
     for broken in (b"", b"\x02" + whole[1:], whole[:-1], whole + b"\x00"):
@@ -382,7 +384,7 @@ def test_recalling_an_unrecorded_batch_fails_an_assertion() -> None:
     group = Group(A)
 
     with pytest.raises(AssertionError, match="session 7 applied batch 3"):
-        batches.BatchResults(copy_prefix(S0, Generation(1))).lookup(group.rows, 7, 3)
+        batches.BatchResults(generation_prefix(S0, Generation(1))).lookup(group.rows, 7, 3)
 
 
 @pytest.mark.patches

@@ -29,7 +29,7 @@ from tests.support.stores import S0, Group, append, configures, ok, put, row
 
 def named(command: Mutation, name: int | bytes) -> Mutation:
     token = name if isinstance(name, bytes) else name.to_bytes(TOKEN_BYTES, "big")
-    return command._replace(once=IdempotencyKey(token))
+    return command._replace(idempotency_key=IdempotencyKey(token))
 
 
 def pass_time(group: Group, ms: int) -> None:
@@ -268,13 +268,13 @@ def _move(source: Group, target: Group) -> None:
 
 
 @pytest.mark.parametrize(
-    "once", [[b"short"], [bytes(17)], [bytes(16), 1], "name", [], [1], bytes(16)]
+    "idempotency_key", [[b"short"], [bytes(17)], [bytes(16), 1], "name", [], [1], bytes(16)]
 )
-def test_malformed_idempotency_key_is_a_bad_command(once: object) -> None:
+def test_malformed_idempotency_key_is_a_bad_command(idempotency_key: object) -> None:
     good = msgpack.unpackb(encode(named(put(1, 1, b"k", b"v"), 1)))
 
     with pytest.raises(BadCommand):
-        decode(msgpack.packb([*good[:-1], once]))
+        decode(msgpack.packb([*good[:-1], idempotency_key]))
 
 
 def test_idempotent_command_round_trips_and_keeps_its_digest() -> None:

@@ -228,7 +228,7 @@ def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
     bank = Bank()
     name = IdempotencyKey.named(b"order 4711")
     part = Participant(S2, (), (Addition(b"n", 1),))
-    first = Commit(S2, bank.in_b, 1, 1, (part,), once=name)
+    first = Commit(S2, bank.in_b, 1, 1, (part,), idempotency_key=name)
     assert bank.b.apply(first) == ok(1, 1, 0)
     again = first._replace(session=bank.b.open(S2))
 

@@ -38,7 +38,7 @@ from shardkv.protocol import (
     usage,
 )
 from shardkv.protocol import commands as c
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from shardkv.types import Answer, Code
@@ -368,7 +368,7 @@ TYPED = [
 
 # The native protocol. The requests are built by hand, because a clerk sends only some of the forms.
 
-ONCE = c.IdempotencyKey.named(b"once")
+REQUEST = c.IdempotencyKey.named(b"once")
 OWN_IN = {shard_of(key): key for key in (b"%b%d" % (OWN.encode(), at) for at in range(64))}
 """For each shard, a key with the same permissions as `OWN`."""
 NATIVE_WRITES = [
@@ -441,8 +441,8 @@ def carried_check(kind, check):
     return command(kind, READ, build, WRITE)
 
 
-def mutation(write, once, numbers, key, version):
-    return c.Mutation(write(key, version).op, *numbers, *write(key, version)[1:4], once)
+def mutation(write, idempotency_key, numbers, key, version):
+    return c.Mutation(write(key, version).op, *numbers, *write(key, version)[1:4], idempotency_key)
 
 
 def hinted(value, numbers, key, _):
@@ -497,7 +497,7 @@ def rpc(method, need, selections, build):
 
 
 def page(gid, shard, keys):
-    cursors = (lists.ShardCursor(shard, None, NO_MARK),)
+    cursors = (lists.ShardCursor(shard, None, NO_POSITION),)
     return lists.ListFrame(gid, 0, False, 0, keys.prefix, True, 99, 99_999, cursors)
 
 
@@ -523,7 +523,7 @@ def hint(method, op, gid, shard, keys):
 
 def read(is_stale, gid, shard, keys):
     return reads.encode_read(
-        reads.ReadFrame(gid, 0, is_stale, 0, (reads.KeyRead(keys.key, NO_MARK),))
+        reads.ReadFrame(gid, 0, is_stale, 0, (reads.KeyRead(keys.key, NO_POSITION),))
     )
 
 
@@ -546,7 +546,7 @@ NATIVE = [
     *[carried_write(c.Commit, NATIVE_WRITES[2], 0, method) for method in kv.LEVELS],
     *[
         command(c.Mutation, WRITE, partial(mutation, *each))
-        for each in product(NATIVE_WRITES, (None, ONCE))
+        for each in product(NATIVE_WRITES, (None, REQUEST))
     ],
     *[command(c.HintedWrite, WRITE, partial(hinted, value)) for value in (b"new", None)],
     *[
@@ -558,7 +558,10 @@ NATIVE = [
         carried_write(*each)
         for each in product((c.Commit, c.Prepare), TRANSACTION_WRITES, range(3))
     ],
-    *[carried_write(kind, NATIVE_WRITES[2], 0, once=ONCE) for kind in (c.Batch, c.Commit)],
+    *[
+        carried_write(kind, NATIVE_WRITES[2], 0, idempotency_key=REQUEST)
+        for kind in (c.Batch, c.Commit)
+    ],
     carried_write(c.Prepare, NATIVE_WRITES[2], 0, is_piece=True),
     *[carried_check(*each) for each in product((c.Commit, c.Prepare), c.CheckKind)],
     Request("Commit", WRITE, KEYS, send_second_part, WRITE),

@@ -42,7 +42,7 @@ from shardkv.protocol import (
     reads,
     usage,
 )
-from shardkv.protocol.causal_tokens import NO_MARK
+from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
 from shardkv.settings import sources
@@ -84,9 +84,9 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     writes it."""
     commit = encode(Commit(0, 9, 1, 1, (Participant(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
     page = lists.ListFrame(
-        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_MARK),)
+        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_POSITION),)
     )
-    read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_MARK),))
+    read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_POSITION),))
     watch = change_feed.ChangeFeedRequest(
         gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),)
     )
