@@ -8,6 +8,7 @@ import asyncio
 import logging
 
 from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.shield import wait_shielded
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ class InprocTransport:
         try:
             async with asyncio.timeout(timeout):
                 # The handler continues if the caller stops waiting.
-                return await asyncio.shield(task)
+                return await wait_shielded(task)
         except TimeoutError:
             raise Unknown(f"no response to {method} within {timeout:g} s") from None
         except asyncio.CancelledError:

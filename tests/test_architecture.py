@@ -512,6 +512,13 @@ def test_only_the_client_package_reads_the_internals_attribute() -> None:
     ] == []
 
 
+def test_the_store_does_not_await_asyncio_shield() -> None:
+    """Python 3.14 would log the expected failures of abandoned work. See `wait_shielded`."""
+    texts = {path: (ROOT / path).read_text() for path in sources("shardkv")}
+
+    assert [path for path, text in texts.items() if "await asyncio.shield(" in text] == []
+
+
 def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
     assert [p for p in MAY_IMPORT if not (ROOT / p / "py.typed").exists()] == []
     assert list((ROOT / "tests").rglob("__init__.py")) == []

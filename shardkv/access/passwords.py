@@ -26,6 +26,7 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeVar
 
+from labrpc.shield import wait_shielded
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
@@ -175,7 +176,7 @@ class PasswordChecker:
             work = self._hashing[tag] = asyncio.create_task(self._hash(tag, name, password, salt))
             work.add_done_callback(partial(self._on_hash_done, tag))
         # Without the shield, a disconnecting client would let the next hash start immediately.
-        return await asyncio.shield(work)
+        return await wait_shielded(work)
 
     async def _hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
         derive = partial(tokens.derive_credential, name, password, salt)

@@ -71,9 +71,16 @@ from shardkv.errors import (
     OutcomeUnknown,
     ShardKVError,
     TransactionCount,
+    TransactionTooLong,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, RENEW_KEYS_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import (
+    LEASE_SECONDS,
+    PAGE_ROWS_MAX,
+    RENEW_KEYS_MAX,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+)
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -943,8 +950,8 @@ class Store(metaclass=WithMovedMembers):
             key does not exist.
 
         Raises:
-            InvalidArgument: A key is invalid, there are too many keys, or their values total more
-                than 16 MiB.
+            InvalidArgument: A key is invalid, there are too many keys, the keys total more than
+                960 KiB, or their values more than 16 MiB.
             Unavailable: No response arrived in time, or the keys kept changing.
         """
         unique = dict.fromkeys(collection_items(keys))
@@ -959,6 +966,10 @@ class Store(metaclass=WithMovedMembers):
             error.args = (
                 f"a snapshot is limited to {TRANSACTION_OPERATIONS_MAX} keys, not {len(names)}",
             )
+            raise
+        except TransactionTooLong as error:
+            limit = f"{TRANSACTION_BYTES_MAX} bytes of keys"
+            error.args = (f"a snapshot is limited to {limit}, not {error.length}",)
             raise
         read_locked = self._internals.engine_for(()).snapshot
         rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)

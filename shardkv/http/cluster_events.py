@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
+from labrpc.shield import wait_shielded
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
@@ -152,7 +153,7 @@ class ClusterMonitor:
                 yield b"".join(pieces) or b": still here\n\n"
                 changed = self._changed
                 async with asyncio.timeout(LATE_SECONDS):
-                    await asyncio.shield(changed)
+                    await wait_shielded(changed)
         except TimeoutError:
             log.warning("closing an event stream because the cluster poll timed out")
             raise Unavailable("timed out polling the cluster; reconnect") from None
@@ -184,7 +185,7 @@ class ClusterMonitor:
         """Poll all nodes. Concurrent callers share a single poll."""
         if self._poll_task is None or self._poll_task.done():
             self._poll_task = self._loop.create_task(self._collect_sample())
-        await asyncio.shield(self._poll_task)
+        await wait_shielded(self._poll_task)
 
     async def _collect_sample(self) -> None:
         context, view = self._context, self._context.view()

@@ -22,6 +22,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
+from labrpc.shield import wait_shielded
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access import tokens
 from shardkv.access.passwords import PasswordChecker, RunInThread, is_valid_login
@@ -275,7 +276,7 @@ class Accounts:
             task = asyncio.ensure_future(self._run_account(credential, opening))
             self._account_tasks[task] = None
             task.add_done_callback(self._account_tasks.pop)
-        return await asyncio.shield(opening)
+        return await wait_shielded(opening)
 
     async def _run_account(
         self, credential: Credential, opening: "asyncio.Future[Account | None]"

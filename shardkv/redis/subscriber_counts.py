@@ -19,6 +19,7 @@ from functools import cached_property
 from random import Random
 from typing import Final
 
+from labrpc.shield import wait_shielded
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access.permissions import ALL, KeyPermissions
 from shardkv.errors import PermissionDenied, ShardKVError
@@ -209,8 +210,7 @@ class SubscriberCounts:
     async def count_receivers(self, channel: bytes) -> int:
         """Return the number of subscriptions that receive a message on this channel."""
         direct, patterns = self._read_channel(channel), self._read_patterns()
-        count = direct.result() if direct.done() else await asyncio.shield(direct)
-        matching = patterns.result() if patterns.done() else await asyncio.shield(patterns)
+        count, matching = await wait_shielded(direct), await wait_shielded(patterns)
         return self._local.count_receivers(channel) + count + matching.count_receivers(channel)
 
     async def pubsub(self, args: Sequence[bytes]) -> Reply:
@@ -260,7 +260,7 @@ class SubscriberCounts:
             channel_prefix(channel)
         ):
             return 0
-        return await asyncio.shield(self._read_channel(channel)) + self._local.channels[channel]
+        return await wait_shielded(self._read_channel(channel)) + self._local.channels[channel]
 
     async def _active_channels(self, pattern: bytes) -> Iterable[bytes]:
         matches, may_list = compile_glob(pattern).fullmatch, self._permissions.may_list

@@ -29,6 +29,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from itertools import count, islice
 from typing import Any, Final
 
+from labrpc.shield import wait_shielded
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.batching import CommandBatcher, Request, store_keys_of
@@ -121,7 +122,7 @@ class Waiters:
         waiter = _Waiter(call, next(self._count))
         serving = self._spawn(self._serve(client, waiter))
         try:
-            return await asyncio.shield(serving)
+            return await wait_shielded(serving)
         except asyncio.CancelledError:
             waiter.stop()
             self._spawn(self._undo_pop(call, serving))

@@ -14,6 +14,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
+from labrpc.shield import wait_shielded
 from shardkv.errors import ShardKVError
 from shardkv.redis.store_client import StoreClient, internals_of
 
@@ -44,7 +45,7 @@ class WriterBlock:
         if self._holder is not None:
             (task, released), self._holder = self._holder, None
             released.set()
-            await asyncio.shield(task)  # A canceled run must still release its locks.
+            await wait_shielded(task)  # A canceled run must still release its locks.
 
     async def _hold(self, seconds: float, settled: asyncio.Event, released: asyncio.Event) -> None:
         async def wait() -> None:

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
+from labrpc.shield import wait_shielded
+
 
 async def run_shielded(work: Coroutine[Any, Any, None]) -> None:
     """Run `work` to completion, deferring any `CancelledError` until it has finished."""
@@ -11,7 +13,7 @@ async def run_shielded(work: Coroutine[Any, Any, None]) -> None:
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
         try:
-            await asyncio.shield(task)
+            await wait_shielded(task)
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:

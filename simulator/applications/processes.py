@@ -76,8 +76,7 @@ class World:
 
     def report(self, message: str, error: BaseException | None) -> None:
         """Handle what an event loop would log as an error."""
-        # Since Python 3.14, asyncio also logs the failure of shielded work that nothing waits for.
-        if not isinstance(error, asyncio.CancelledError) and "in shielded future" not in message:
+        if not isinstance(error, asyncio.CancelledError):
             self.fail(error or RuntimeError(message))
 
 

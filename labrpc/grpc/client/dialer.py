@@ -30,6 +30,7 @@ from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
 from labrpc.grpc.status import call_errors
 from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS
+from labrpc.shield import wait_shielded
 from labrpc.transport import Address
 
 if TYPE_CHECKING:
@@ -139,9 +140,12 @@ class Stream:
         """Send a message of the handshake and return the peer's reply, or raise `StreamLost`."""
         await self.write(message)
         reply: object = None
+        reading = asyncio.ensure_future(self._call.read())
+        # After a timeout, the stream may still fail. The timeout has already been reported.
+        reading.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             async with asyncio.timeout(HELLO_SECONDS):
-                reply = await asyncio.shield(self._call.read())  # see `HOLD_SECONDS`
+                reply = await wait_shielded(reading)  # see `HOLD_SECONDS`
         except TimeoutError:
             error = Unreachable(
                 f"{self._address} accepted the connection but did not complete the handshake"

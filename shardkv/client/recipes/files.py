@@ -53,6 +53,7 @@ from statistics import median
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
+from labrpc.shield import wait_shielded
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.client.engine.arguments import check_version, encode_key, to_bytes
 from shardkv.client.engine.operation import consume_exception
@@ -570,7 +571,7 @@ class FileWriter:
         number = next(iter(self._in_flight))
         task = self._in_flight[number]
         try:
-            await asyncio.shield(task)
+            await wait_shielded(task)
         except ShardKVError as error:
             self._failure = error
             raise
@@ -910,7 +911,7 @@ class FileReader:
                 self._renew(), "chunk renewal failed; the old content of an open file may expire"
             )
         try:
-            return await asyncio.shield(self._chunks[number])
+            return await wait_shielded(self._chunks[number])
         except ShardKVError:
             self._chunks.pop(number, None)  # Do not cache the failure.
             raise

@@ -25,6 +25,7 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
+from labrpc.shield import wait_shielded
 from raft.host.background import Work, start_background_task
 from shardkv.client.engine.arguments import check_seconds, to_bytes
 from shardkv.client.recipes.fenced import Fenced
@@ -286,7 +287,7 @@ class Lock:
         failure: ShardKVError | asyncio.CancelledError
         token: KeyVersion | None = None
         try:
-            token = await asyncio.shield(putting)
+            token = await wait_shielded(putting)
         except (*_UNKNOWN, asyncio.CancelledError) as error:
             failure = error
         else:
@@ -473,7 +474,7 @@ class Claim:
         leaving = asyncio.ensure_future(_delete_claim(self._clerk, self.key, self.token, self._ttl))
         with suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_SECONDS):
-                return await asyncio.shield(leaving)
+                return await wait_shielded(leaving)
         return True  # As far as is known. The delete continues while the store is open.
 
     def _stop_renewing(self) -> None:
@@ -490,7 +491,7 @@ async def _start_cleanup(work: Work) -> None:
     task = start_background_task(work, "failed to delete a lock claim, leaving it to expire")
     with suppress(TimeoutError):
         async with asyncio.timeout(WITHDRAW_SECONDS):
-            await asyncio.shield(task)
+            await wait_shielded(task)
 
 
 async def _discard_claim(

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, Unknown
+from labrpc.shield import wait_shielded
 from labrpc.transport import Address
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
@@ -191,7 +192,7 @@ class TtlLink(TransactionLink):
         call.add_done_callback(self._renewal_calls.discard)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_seconds):
-                return await asyncio.shield(call)
+                return await wait_shielded(call)
         call.add_done_callback(partial(self._on_late_reply, to, batch, renewals))
         raise Unknown(f"no response from {to} within {wait_seconds:.1f} s")
 

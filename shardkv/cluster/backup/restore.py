@@ -34,6 +34,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from labrpc.shield import wait_shielded
 from raft import file_checks
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
@@ -443,7 +444,7 @@ async def create_first_replica(
     for chunk in chunks:
         staging.add(chunk)
         backpressure = data.backpressure
-        await (asyncio.sleep(0) if backpressure is None else asyncio.shield(backpressure))
+        await (asyncio.sleep(0) if backpressure is None else wait_shielded(backpressure))
     await staging.install()
     rows = data.overlay()
     rewrite(rows)

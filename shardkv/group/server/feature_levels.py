@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused
+from labrpc.shield import wait_shielded
 from raft.core.membership import members
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.replica import Replica
@@ -83,7 +84,7 @@ class FeatureLevelUpgrader:
             return "the group has no configuration yet"
         try:
             async with asyncio.timeout(RAISE_WAIT_SECONDS):
-                await asyncio.shield(self._start_attempt(level, is_in_use))
+                await wait_shielded(self._start_attempt(level, is_in_use))
         except TimeoutError:
             pass  # the attempt continues, and the client retries
         return "" if self._machine.level >= level else self._failure
@@ -134,7 +135,7 @@ class FeatureLevelUpgrader:
     async def _follow(self) -> None:
         while self._is_behind():
             level = self._cluster.level
-            await asyncio.shield(self._start_attempt(level, False))
+            await wait_shielded(self._start_attempt(level, False))
             if self._machine.level < level:
                 await asyncio.sleep(RETRY_SECONDS)
 

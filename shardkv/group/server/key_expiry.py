@@ -51,6 +51,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from labrpc.shield import wait_shielded
 from raft.errors import NotLeader, RaftError
 from raft.host.background import start_background_task
 from raft.host.replica import Replica
@@ -284,7 +285,7 @@ class KeyExpirer:
         while not self._can_advance_time:
             if not self._rsm.is_leader:
                 raise NotLeader(self._replica.leader)
-            await asyncio.shield(self._ensure_start_task())
+            await wait_shielded(self._ensure_start_task())
             if not self._can_advance_time:
                 raise NotLeader(self._replica.leader)
 

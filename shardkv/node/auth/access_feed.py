@@ -23,6 +23,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from labrpc.shield import wait_shielded
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import PermissionDenied, ShardCtrlerError
@@ -198,7 +199,7 @@ class AccessFeed:
         """
         if self._refresh_task is None:
             self._refresh_task = self._loop.create_task(self._throttled_refresh())
-        await asyncio.shield(self._refresh_task)
+        await wait_shielded(self._refresh_task)
 
     async def _throttled_refresh(self) -> None:
         await asyncio.sleep(self._requested_at + REFRESH_SECONDS - self._loop.time())

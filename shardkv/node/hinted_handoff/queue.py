@@ -21,6 +21,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from labrpc.shield import wait_shielded
 from raft.disk.records import APPLICATION
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.ports import Disk, Write
@@ -320,8 +321,7 @@ class HintedWriteQueue:
         attempt = Delivery(self._loop.create_future(), key, hint.value, base, hint.stamp)
         self._deliveries.deliver(attempt)
         try:
-            with suppress(TimeoutError, ShardKVError):  # the caller examines the future
-                await asyncio.wait_for(asyncio.shield(attempt.future), until - self._loop.time())
+            await asyncio.wait([attempt.future], timeout=until - self._loop.time())
         except asyncio.CancelledError:
             self._deliveries.withdraw(attempt)  # it has no deadline of its own
             raise
@@ -488,7 +488,7 @@ class HintedWriteQueue:
     async def _await_delivery(self, key: bytes, delivery: Delivery) -> KeyHints | None:
         """Wait for a delivery to finish, and return the key's resulting queue."""
         try:
-            result: BaseVersion = await asyncio.shield(delivery.future)
+            result: BaseVersion = await wait_shielded(delivery.future)
         except Superseded:
             return writes.without_head(self._hints[key])
         except OutcomeExpired:

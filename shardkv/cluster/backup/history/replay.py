@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, I
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Final, NamedTuple
 
+from labrpc.shield import wait_shielded
 from raft.disk.data_store import ReplicaData
 from raft.errors import BadChunk, StopReplica
 from raft.host.rsm import Machine, decode_entry
@@ -74,7 +75,7 @@ class _Group:
 
     async def let_disk_catch_up(self) -> None:
         backpressure = self.data.backpressure
-        await (asyncio.sleep(0) if backpressure is None else asyncio.shield(backpressure))
+        await (asyncio.sleep(0) if backpressure is None else wait_shielded(backpressure))
 
     def digests(self) -> list[Digest]:
         return [one for one in digests(self.data.reader, self.gid) if isinstance(one, Digest)]

@@ -204,6 +204,8 @@ def test_snapshot_returns_keys_as_passed(kv: shardkv.Store) -> None:
     assert len(kv.snapshot([str(number) for number in range(512)])) == 512
     with pytest.raises(shardkv.TransactionCount, match=r"^a snapshot .* 512 keys, not 513$"):
         kv.snapshot([str(number) for number in range(513)])
+    with pytest.raises(shardkv.TransactionTooLong, match=r"^a snapshot .* of keys, not 1000000$"):
+        kv.snapshot([f"{number:04000}" for number in range(250)])
     with pytest.raises(shardkv.InvalidArgument, match="not a single str"):
         kv.snapshot("there")
 
