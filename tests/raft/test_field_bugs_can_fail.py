@@ -204,7 +204,7 @@ def any_answer_is_the_answer(patch: Patch) -> None:
 
 
 def restored_by_half_and_going_on(patch: Patch) -> None:
-    raft_host.go_on(patch)
+    raft_host.never_stop_replica(patch)
 
 
 def quorum_of_one_for_reads(patch: Patch) -> None:

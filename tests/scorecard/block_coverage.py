@@ -19,61 +19,61 @@ from tests.conftest import REAL
 from tests.scorecard.block_instrumentation import ROOT, Flags
 from tests.scorecard.forked import TrialResult, run_tests
 
-TESTS: Final = ROOT / ".venv" / "block-coverage"
+CACHE_DIR: Final = ROOT / ".venv" / "block-coverage"
 QUICK: Final = ("-m", "not real and not release")
 IN_PROCESS: Final = ("tests", *(f"--ignore={path}" for path in REAL))
 
 
-class Known(NamedTuple):
-    """What is known of each test."""
+class Coverage(NamedTuple):
+    """The recorded CPU time and block coverage of each test."""
 
     seconds: Mapping[str, float]
-    runs: Mapping[str, Sequence[str]]
-    """By block, who runs it and has passed."""
+    tests_by_block: Mapping[str, Sequence[str]]
+    """The passing tests that run each block."""
 
-    def who_runs(self, keys: Iterable[str]) -> list[str]:
-        """The tests that run any of these blocks, the cheapest first."""
-        those = {test for key in keys for test in self.runs.get(key, ())}
-        return sorted(those, key=lambda test: (self.seconds[test], test))
+    def tests_covering(self, keys: Iterable[str]) -> list[str]:
+        """Return the tests that run any of these blocks, cheapest first."""
+        tests = {test for key in keys for test in self.tests_by_block.get(key, ())}
+        return sorted(tests, key=lambda test: (self.seconds[test], test))
 
 
-def reach(items: Sequence[pytest.Item]) -> None:
-    """Play all tests once, and keep what each costs and which blocks it runs."""
-    left = [item for item in items if not _is_known(item)]
-    if not left:
+def record_coverage(items: Sequence[pytest.Item]) -> None:
+    """Run each test that has no current record, and cache its CPU time and the blocks it runs."""
+    stale = [item for item in items if not _is_cached(item)]
+    if not stale:
         return
-    TESTS.mkdir(parents=True, exist_ok=True)
+    CACHE_DIR.mkdir(parents=True, exist_ok=True)
     with pytest.MonkeyPatch.context() as patch:
         flags = Flags(patch)
-        for keep, those in groupby(left, _kept):
-            results = [*run_tests([*those], before=flags.take, ask=flags.take)]
-            keep.write_text("".join(json.dumps(one) + "\n" for one in results))
-            seconds, failed = sum(one.seconds for one in results), [*_failed(results)]
-            print(f"{seconds:6.1f} s {len(results):4} tests {keep.name}", *failed, flush=True)
+        for cache_file, file_items in groupby(stale, _cache_file):
+            results = [*run_tests([*file_items], setup=flags.take, collect=flags.take)]
+            cache_file.write_text("".join(json.dumps(result) + "\n" for result in results))
+            seconds, failed = sum(result.seconds for result in results), [*_failure_lines(results)]
+            print(f"{seconds:6.1f} s {len(results):4} tests {cache_file.name}", *failed, flush=True)
 
 
-def _kept(item: pytest.Item) -> Path:
-    return TESTS / item.nodeid.partition("::")[0].replace("/", ".")
+def _cache_file(item: pytest.Item) -> Path:
+    return CACHE_DIR / item.nodeid.partition("::")[0].replace("/", ".")
 
 
-def _is_known(item: pytest.Item) -> bool:
-    """And has not changed since."""
-    keep = _kept(item)
-    return keep.exists() and keep.stat().st_mtime > item.path.stat().st_mtime
+def _is_cached(item: pytest.Item) -> bool:
+    """Return whether the test's file has a record and has not changed since."""
+    cache_file = _cache_file(item)
+    return cache_file.exists() and cache_file.stat().st_mtime > item.path.stat().st_mtime
 
 
-def _failed(results: Sequence[TrialResult]) -> Iterator[str]:
-    return (f"\n    failed: {one.test}" for one in results if not one.passed)
+def _failure_lines(results: Sequence[TrialResult]) -> Iterator[str]:
+    return (f"\n    failed: {result.test}" for result in results if not result.passed)
 
 
-def reached() -> Known:
-    """What `reach` has kept."""
+def load_coverage() -> Coverage:
+    """Load the records that `record_coverage` cached."""
     seconds: dict[str, float] = {}
-    runs: dict[str, list[str]] = defaultdict(list)
-    for file in TESTS.iterdir():
+    tests_by_block: dict[str, list[str]] = defaultdict(list)
+    for file in CACHE_DIR.iterdir():
         for line in file.read_text().splitlines():
             result = TrialResult(*json.loads(line))
             seconds[result.test] = result.seconds
-            for key in result.told if result.passed else ():
-                runs[key].append(result.test)
-    return Known(seconds, runs)
+            for key in result.collected if result.passed else ():
+                tests_by_block[key].append(result.test)
+    return Coverage(seconds, tests_by_block)

@@ -31,22 +31,22 @@ from shardkv.transactions import TxnResult
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
-from tests.simulation import test_lock_runs as turns
-from tests.simulation import test_ttl as lives
+from tests.simulation import test_lock_runs as lock_tests
+from tests.simulation import test_ttl as ttl_tests
 from tests.simulation import test_ttl_scenarios as scenarios
-from tests.simulation import test_watch_runs as watches
+from tests.simulation import test_watch_runs as watch_tests
 from tests.support import simulated_ttl
 from tests.support.clerks import plain_txn
 
-ENDS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
+TTL_CHECKS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
 
 
-def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
-    """Clients whose keys end, under faults: the seeds that are known to find it, then others."""
+def ttl_workload(*known: int, **options: Any) -> Callable[[], Iterator[Trial]]:
+    """Return trials of TTL clients under faults. Seeds known to detect the mutation run first."""
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(12)):
-            workload = partial(lives.run_ttl_workload, seed, **more)
+            workload = partial(ttl_tests.run_ttl_workload, seed, **options)
             yield Trial(f"TTL workload, seed {seed}", lambda p=workload: _quietly(p))
 
     return trials
@@ -61,8 +61,8 @@ def scenario(workload: Any) -> Callable[[], Iterator[Trial]]:
     return trials
 
 
-def held(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[Trial]]:
-    """Clients that count under a lock."""
+def lock_workload(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[Trial]]:
+    """Return trials of clients that increment a counter under a lock."""
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(40)):
@@ -73,12 +73,12 @@ def held(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[Trial]]:
     return trials
 
 
-def told(*known: int) -> Callable[[], Iterator[Trial]]:
-    """Programs that watch."""
+def watch_workload(*known: int) -> Callable[[], Iterator[Trial]]:
+    """Return trials of clients that watch keys."""
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(1, 12)):
-            config = watches.config(seed)
+            config = watch_tests.config(seed)
             yield Trial(
                 f"watch workload, seed {seed}",
                 lambda s=seed, c=config: _quietly(watch_runs.play_watched, s, c),
@@ -87,11 +87,11 @@ def told(*known: int) -> Callable[[], Iterator[Trial]]:
     return trials
 
 
-# Keys that end
+# TTLs
 
 
-def a_jump_counts_whole(patch: pytest.MonkeyPatch) -> None:
-    """Who slept for an hour takes an hour off every key's life."""
+def count_full_clock_jump(patch: pytest.MonkeyPatch) -> None:
+    """A node that was suspended for an hour deducts an hour from every key's TTL."""
 
     def read(self: SteadyClock) -> float:
         now = self._now()
@@ -102,64 +102,66 @@ def a_jump_counts_whole(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SteadyClock, "read", read)
 
 
-def comes_with_its_old_anchor(patch: pytest.MonkeyPatch) -> None:
-    """The clock of a shard that was here before goes on from then."""
-    came = ShardClocks.anchor_loaded
+def reuse_old_anchor(patch: pytest.MonkeyPatch) -> None:
+    """The clock of a returning shard continues from its previous stay on this group."""
+    anchor_loaded = ShardClocks.anchor_loaded
 
     def broken(self: ShardClocks, times: Mapping[ShardId, int]) -> None:
-        came(self, {shard: at for shard, at in times.items() if shard not in self._anchors})
+        anchor_loaded(
+            self, {shard: at for shard, at in times.items() if shard not in self._anchors}
+        )
 
     patch.setattr(ShardClocks, "anchor_loaded", broken)
 
 
 def clock_runs_late(patch: pytest.MonkeyPatch) -> None:
-    """A leader loses what it took to apply each of its own commands."""
-    said = ShardClocks.anchor_recorded
+    """A leader's clock loses the time that it takes to apply each of its own commands."""
+    anchor_recorded = ShardClocks.anchor_recorded
 
     def broken(self: ShardClocks, times: Mapping[ShardId, int]) -> None:
-        said(self, times)
+        anchor_recorded(self, times)
         if self._leader_anchors is not None:
             self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
 
     patch.setattr(ShardClocks, "anchor_recorded", broken)
 
 
-def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
-    def begin(
+def keep_later_index_entry(patch: pytest.MonkeyPatch) -> None:
+    def set_ttl(
         self: TtlTable, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
     ) -> None:
         due = self.time + ttl if due is None else due
-        known = self._read_entry(rows, key)
-        filed = due if known is None else known.check_at
-        if known is None:
-            self._add_to_index(rows, filed, key)
-        self._write_entry(rows, key, TtlEntry(version, ttl, due, filed))
+        entry = self._read_entry(rows, key)
+        check_at = due if entry is None else entry.check_at
+        if entry is None:
+            self._add_to_index(rows, check_at, key)
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at))
 
-    patch.setattr(TtlTable, "set_ttl", begin)
+    patch.setattr(TtlTable, "set_ttl", set_ttl)
 
 
-def part_forgets_the_ttl(patch: pytest.MonkeyPatch) -> None:
-    """What a transaction writes in another group stays for good."""
-    do = two_phase_commit._apply_prepared_write
+def participant_drops_ttl(patch: pytest.MonkeyPatch) -> None:
+    """A key that a transaction writes in another group never expires."""
+    apply_write = two_phase_commit._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
-        do(held, write._replace(ttl=0, due=0), rows, ttl_starts_now=ttl_starts_now)
+        apply_write(held, write._replace(ttl=0, due=0), rows, ttl_starts_now=ttl_starts_now)
 
     patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
 
-def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
-    """A key may then end before anybody could see it."""
-    do = two_phase_commit._apply_prepared_write
+def ttl_starts_before_apply(patch: pytest.MonkeyPatch) -> None:
+    """A delayed participant's key may expire before any client could read it."""
+    apply_write = two_phase_commit._apply_prepared_write
 
     def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
-        do(held, write, rows, ttl_starts_now=False)
+        apply_write(held, write, rows, ttl_starts_now=False)
 
     patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
 
-def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
-    """A key that a transaction has checked is gone before it is done."""
+def expire_locked_keys(patch: pytest.MonkeyPatch) -> None:
+    """A key that a transaction has checked expires before the transaction finishes."""
     expire = TtlTable.expire
 
     def broken(
@@ -170,8 +172,8 @@ def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TtlTable, "expire", broken)
 
 
-def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
-    """A key that ended gets the same version again."""
+def reuse_expired_version(patch: pytest.MonkeyPatch) -> None:
+    """A key that is re-created after it expired gets the same version again."""
     expire = ttl_commands.expire
 
     def broken(self: StoreMachine, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
@@ -182,31 +184,31 @@ def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ttl_commands, "expire", broken)
 
 
-def looks_for_nothing_after_a_restart(patch: pytest.MonkeyPatch) -> None:
+def skip_index_scan_on_restart(patch: pytest.MonkeyPatch) -> None:
     def broken(self: TtlTable, rows: Reader) -> None:
-        """The first place is not looked for."""
+        """Do not look up the first entry of the expiry index."""
 
     patch.setattr(TtlTable, "_find_next_check", broken)
 
 
-def no_grace(patch: pytest.MonkeyPatch) -> None:
+def no_grace_period(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
 
 
 # Watches
 
 
-def remembers_over_elections(patch: pytest.MonkeyPatch) -> None:
-    def look(self: ChangeFeed) -> None:
+def keep_changes_across_elections(patch: pytest.MonkeyPatch) -> None:
+    def check_leadership(self: ChangeFeed) -> None:
         if self._recent is not None and not self.server.rsm.is_leader:
             self._replies.clear()
             self._waiters.wake_all()
 
-    patch.setattr(ChangeFeed, "_check_leadership", look)
+    patch.setattr(ChangeFeed, "_check_leadership", check_leadership)
 
 
-def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:
-    """What is written to a shard while it is copied is told by its next owner alone."""
+def skip_outgoing_shards(patch: pytest.MonkeyPatch) -> None:
+    """Writes to a shard during its transfer are reported only by its next owner."""
     changed = ChangeFeed._changed_keys
 
     def broken(self: ChangeFeed, rows: Rows) -> Iterator[tuple[ShardId, bytes]]:
@@ -217,14 +219,17 @@ def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChangeFeed, "_changed_keys", broken)
 
 
-def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:
-    """Or after a read: the next answer may be older than what that has shown."""
+def skip_check_after_listing(patch: pytest.MonkeyPatch) -> None:
+    """A watch skips its check after a listing or a read.
+
+    The next response may then be older than the state that the listing or read returned.
+    """
     move = WatchState._move
 
-    def broken(self: WatchState, place: Any) -> None:
-        if place.stage is Stage.CHECK:
-            place.stage = Stage.FOLLOW
-        move(self, place)
+    def broken(self: WatchState, position: Any) -> None:
+        if position.stage is Stage.CHECK:
+            position.stage = Stage.FOLLOW
+        move(self, position)
 
     patch.setattr(WatchState, "_move", broken)
     patch.setattr(WatchState, "record_read", lambda self, key: None)
@@ -233,23 +238,26 @@ def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:
 # Locks
 
 
-def is_sure_for_the_whole_ttl(patch: pytest.MonkeyPatch) -> None:
+def trust_lock_for_full_ttl(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_queue, "_SURE", 1.0)
     patch.setattr(lock_queue, "_LOST", 1.0)
 
 
-def is_sure_from_the_answer_on(patch: pytest.MonkeyPatch) -> None:
-    """A put whose first answer was lost is a second old by then."""
-    make = Claim.__init__
+def count_ttl_from_response(patch: pytest.MonkeyPatch) -> None:
+    """A holder counts its TTL from the response to its put.
+
+    If the first response was lost, the claim is already a second old by then.
+    """
+    init = Claim.__init__
 
     def broken(self: Claim, clerk: Any, key: bytes, token: Any, ttl: float, _: float) -> None:
-        make(self, clerk, key, token, ttl, clerk._internals.clock())
+        init(self, clerk, key, token, ttl, clerk._internals.clock())
 
     patch.setattr(Claim, "__init__", broken)
 
 
-def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
-    """A renewal that is answered counts, whatever the answer is."""
+def renew_missing_claim(patch: pytest.MonkeyPatch) -> None:
+    """Any response to a renewal counts as a success."""
 
     async def broken(self: Claim, seconds: float) -> None:
         clock, sent = self._clerk._internals.clock, self._clerk._internals.clock()
@@ -259,29 +267,29 @@ def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Claim, "_renew_claim", broken)
 
 
-def tells_after_a_ttl(patch: pytest.MonkeyPatch) -> None:
-    """Its holder hears that a lock is lost when somebody else may have it already."""
+def report_loss_after_ttl(patch: pytest.MonkeyPatch) -> None:
+    """A holder learns that it lost the lock only when another client may already hold it."""
     patch.setattr(lock_queue, "_LOST", 1.5)
 
 
-def hears_no_late_answer(patch: pytest.MonkeyPatch) -> None:
+def ignore_late_replies(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ttl_client.TtlLink, "_on_late_reply", lambda *_: None)
 
 
-def leaves_all_at_once(patch: pytest.MonkeyPatch) -> None:
+def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(leases, "CONCURRENT_DELETES_MAX", 1_000_000)
 
 
-def fails_as_its_claim_does(patch: pytest.MonkeyPatch) -> None:
+def propagate_claim_errors(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_UNKNOWN", ())
 
 
-def takes_who_entered_for_who_is_inside(patch: pytest.MonkeyPatch) -> None:
+def assume_still_inside_block(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(self_deadlock.LockBlock, "_encloses", lambda *_: True)
 
 
-def looks_and_then_writes(patch: pytest.MonkeyPatch) -> None:
-    """A write through a lock takes two steps; what was sent may come much later."""
+def check_then_write(patch: pytest.MonkeyPatch) -> None:
+    """A write under a lock takes two steps, and the second may arrive long after the check."""
 
     async def txn_with_home(
         self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
@@ -293,88 +301,89 @@ def looks_and_then_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 def rows() -> list[Row]:
-    """Those of K1 to K7, in this order."""
-    quiet = guests(0, faults=(), seconds=15.0, moves=False)
+    """Return the rows for invariants K1 to K7, in that order."""
+    no_faults = ttl_workload(0, faults=(), seconds=15.0, moves=False)
     return [
         Row("U01", "an overwritten key expires with its old TTL",
-            lives.forgets_versions, ENDS, quiet),
+            ttl_tests.forgets_versions, TTL_CHECKS, no_faults),
         Row("U02", "a renewal does not carry the current time",
-            lives.silent_renewals, ENDS, scenario(lives.renews_late)),
-        Row("U03", "the log does not set a replica's clock back", lives.careless_anchors, ENDS,
-            scenario(lives.loses_its_leader)),
+            ttl_tests.silent_renewals, TTL_CHECKS, scenario(ttl_tests.renews_late)),
+        Row("U03", "the log does not set a replica's clock back", ttl_tests.careless_anchors,
+            TTL_CHECKS, scenario(ttl_tests.loses_its_leader)),
         Row("U04", "a new leader proposes a time before its read barrier",
-            lives.tells_before_its_barrier, ENDS, scenario(lives.leads_before_it_knows)),
-        Row("U05", "a clock jump is deducted from TTLs in full", a_jump_counts_whole, ENDS,
+            ttl_tests.tells_before_its_barrier, TTL_CHECKS,
+            scenario(ttl_tests.leads_before_it_knows)),
+        Row("U05", "a clock jump is deducted from TTLs in full", count_full_clock_jump, TTL_CHECKS,
             scenario(scenarios.a_machine_sleeps_for_an_hour)),
-        Row("U06", "a returning shard reuses its old clock", comes_with_its_old_anchor, ENDS,
+        Row("U06", "a returning shard reuses its old clock", reuse_old_anchor, TTL_CHECKS,
             scenario(scenarios.a_shard_goes_and_comes_back)),
-        Row("U07", "a leader's clock loses time on its own commands", clock_runs_late, ENDS,
+        Row("U07", "a leader's clock loses time on its own commands", clock_runs_late, TTL_CHECKS,
             scenario(scenarios.a_shard_hears_the_time_all_the_time)),
         Row("U08", "a shortened TTL keeps its later expiry index entry",
-            shorter_ttl_keeps_the_later_place, ENDS, scenario(scenarios.a_key_gets_a_shorter_life)),
-        Row("U09", "a participant drops the TTL of its writes", part_forgets_the_ttl, ENDS,
+            keep_later_index_entry, TTL_CHECKS, scenario(scenarios.a_key_gets_a_shorter_life)),
+        Row("U09", "a participant drops the TTL of its writes", participant_drops_ttl, TTL_CHECKS,
             scenario(scenarios.a_transaction_over_groups_gives_a_life)),
-        Row("U10", "a key expires while a transaction has it locked", ends_what_is_locked, ENDS,
-            scenario(scenarios.a_key_is_due_while_it_is_locked)),
-        Row("U11", "the version of an expired key is reused", leaves_the_version_free, ENDS,
+        Row("U10", "a key expires while a transaction has it locked", expire_locked_keys,
+            TTL_CHECKS, scenario(scenarios.a_key_is_due_while_it_is_locked)),
+        Row("U11", "the version of an expired key is reused", reuse_expired_version, TTL_CHECKS,
             scenario(scenarios.a_key_ends_and_is_made_anew)),
         Row("U12", "due keys are not found after a restart",
-            looks_for_nothing_after_a_restart, ENDS, scenario(scenarios.all_start_anew)),
-        Row("U13", "an overwritten key keeps its old expiry index entry", lives.files_twice, ENDS,
-            quiet),
-        Row("U14", "a write under a lock does not check the claim", turns.names_no_claim,
-            ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U15", "a claim gets its version like a conditional put", turns.overtakes,
-            ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U16", "a lock waiter reads the queue only once", turns.looks_at_the_queue_once,
-            ("K4", "K5"), held(1, seconds=40.0)),
+            skip_index_scan_on_restart, TTL_CHECKS, scenario(scenarios.all_start_anew)),
+        Row("U13", "an overwritten key keeps its old expiry index entry", ttl_tests.files_twice,
+            TTL_CHECKS, no_faults),
+        Row("U14", "a write under a lock does not check the claim", lock_tests.names_no_claim,
+            ("K4", "K5"), lock_workload(1, seconds=40.0)),
+        Row("U15", "a claim gets its version like a conditional put", lock_tests.overtakes,
+            ("K4", "K5"), lock_workload(1, seconds=40.0)),
+        Row("U16", "a lock waiter reads the queue only once", lock_tests.looks_at_the_queue_once,
+            ("K4", "K5"), lock_workload(1, seconds=40.0)),
         Row("U29", "a waiter gets the lock once its direct predecessor is gone",
-            turns.says_first_too_early, ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U17", "a holder trusts its lock for the full TTL", is_sure_for_the_whole_ttl, ("K5",),
-            held(16)),
+            lock_tests.says_first_too_early, ("K4", "K5"), lock_workload(1, seconds=40.0)),
+        Row("U17", "a holder trusts its lock for the full TTL", trust_lock_for_full_ttl, ("K5",),
+            lock_workload(16)),
         Row("U18", "a holder counts its TTL from the response",
-            is_sure_from_the_answer_on, ("test",), tests("tests/simulation/test_locks.py::"
+            count_ttl_from_response, ("test",), tests("tests/simulation/test_locks.py::"
                   "test_late_claim_reply_does_not_extend_lock_validity")),
-        Row("U25", "the claim check and the write are not atomic", looks_and_then_writes,
-            ("K4", "K5"), held(8, seconds=40.0)),
+        Row("U25", "the claim check and the write are not atomic", check_then_write,
+            ("K4", "K5"), lock_workload(8, seconds=40.0)),
         Row("U26", "a renewal of a missing claim counts as a success",
-            renews_what_is_gone, ("test",),
+            renew_missing_claim, ("test",),
             tests("tests/simulation/test_locks.py::test_lock_loss_interrupts_the_with_block")),
-        Row("U41", "a holder learns of its loss only after the TTL", tells_after_a_ttl, ("test",),
-            tests("tests/simulation/test_lock_outages.py::"
+        Row("U41", "a holder learns of its loss only after the TTL", report_loss_after_ttl,
+            ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_holder_sees_lock_loss_before_next_holder_acquires")),
-        Row("U42", "a late response to a renewal is ignored", hears_no_late_answer, ("test",),
+        Row("U42", "a late response to a renewal is ignored", ignore_late_replies, ("test",),
             tests("tests/simulation/test_lock_outages.py::"
                   "test_lock_survives_short_outages[0-answers_are_slow-10.0]")),
         Row("U43", "closing a lease sends all its deletes concurrently",
-            leaves_all_at_once, ("test",), tests("tests/simulation/test_lock_outages.py::"
+            unlimited_concurrent_deletes, ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_the_end_of_a_lease_deletes_all_its_keys")),
-        Row("U44", "a lock waiter sees the errors of its claim requests", fails_as_its_claim_does,
+        Row("U44", "a lock waiter sees the errors of its claim requests", propagate_claim_errors,
             ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_waiter_does_not_see_errors_of_internal_requests")),
         Row("U45", "entering a lock's block is mistaken for still being in it",
-            takes_who_entered_for_who_is_inside, ("test",),
+            assume_still_inside_block, ("test",),
             tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
                   "test_lock_released_by_another_thread_is_not_a_self_deadlock")),
         Row("U27", "a delayed participant's TTL starts before its write applies",
-            late_part_has_lived_meanwhile, ENDS, scenario(scenarios.a_part_is_written_late)),
+            ttl_starts_before_apply, TTL_CHECKS, scenario(scenarios.a_part_is_written_late)),
         Row("U19", "a watch lists keys before it gets its cursor",
-            watches.lists_before_it_asks, ("K6",), told(26)),
+            watch_tests.lists_before_it_asks, ("K6",), watch_workload(26)),
         Row("U20", "a trimmed change buffer is treated as complete",
-            watches.answers_from_a_memory_that_was_trimmed, ("K6",), told(4)),
-        Row("U21", "a leader does not compare epochs", watches.compares_no_epochs, ("K6",),
-            told(1)),
+            watch_tests.answers_from_a_memory_that_was_trimmed, ("K6",), watch_workload(4)),
+        Row("U21", "a leader does not compare epochs", watch_tests.compares_no_epochs, ("K6",),
+            watch_workload(1)),
         Row("U22", "a reelected leader reuses its old change buffer",
-            remembers_over_elections, ("test",),
+            keep_changes_across_elections, ("test",),
             tests("tests/simulation/test_watches.py::"
                   "test_reelected_leader_resets_change_history_after_snapshot")),
-        Row("U23", "a watch skips its check after a listing", follows_right_after_a_list, ("test",),
+        Row("U23", "a watch skips its check after a listing", skip_check_after_listing, ("test",),
             tests("tests/shardkv/client/test_watch_model.py::test_watch_converges_to_store_contents")),
         Row("U28", "a leader reports no changes of outgoing shards",
-            passes_over_what_leaves, ("test",),
+            skip_outgoing_shards, ("test",),
             tests("tests/simulation/test_watches.py::"
                   "test_migrating_shard_is_watched_at_its_source")),
-        Row("U24", "a new leader expires keys without a grace period", no_grace, ("test",),
+        Row("U24", "a new leader expires keys without a grace period", no_grace_period, ("test",),
             tests("tests/simulation/test_ttl.py::"
                   "test_a_lease_outlives_ten_minutes_without_a_majority")),
     ]  # fmt: skip

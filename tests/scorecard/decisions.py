@@ -11,20 +11,20 @@ from tests.scorecard.trials import Row, tests
 
 WATCHES = "tests/simulation/test_watch_bounds.py::test_all_changes_arrive_despite_tiny_limits[{}]"
 VERDICTS = "tests/shardkv/cluster/verify/test_verdicts.py"
-INSPECTING = "tests/shardkv/cluster/verify/test_scrubber.py"
+SCRUBBER = "tests/shardkv/cluster/verify/test_scrubber.py"
 FILES = (
     "tests/shardkv/client/recipes/test_files_model.py::"
     "test_files_stay_complete_and_leak_no_chunks_under_faults[0]"
 )
-CLEANER = (
+FILE_GC = (
     "tests/shardkv/client/recipes/test_files_model.py::test_file_commit_racing_any_gc_step_is_safe"
 )
-SLOW = "tests/shardkv/client/recipes/test_files_model.py::test_file_gc_spares_slow_writer"
+SLOW_WRITER = "tests/shardkv/client/recipes/test_files_model.py::test_file_gc_spares_slow_writer"
 LEASES = "tests/shardkv/client/recipes/test_leases.py"
-TOGETHER = "tests/shardkv/client/txn/test_snapshots.py"
-LEFT = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
+SNAPSHOTS = "tests/shardkv/client/txn/test_snapshots.py"
+SHARD_MOVE = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
 LOCKS = "tests/simulation/test_lock_runs.py::test_counter_under_lock_loses_no_update_in_short_run"
-LIFETIMES = "tests/shardkv/group/statemachine/test_ttl.py"
+TTLS = "tests/shardkv/group/statemachine/test_ttl.py"
 CACHE = "tests/simulation/test_cache.py"
 
 _ROWS = (
@@ -48,7 +48,7 @@ _ROWS = (
         Edit("shardkv.client.watches", "if stage is not Stage.LOST:", "if stage:"),
     ),
     (
-        "W04", "waiting watches are not notified when a shard leaves", LEFT,
+        "W04", "waiting watches are not notified when a shard leaves", SHARD_MOVE,
         Edit(
             "shardkv.group.server.change_feed",
             "self._waiters.wake_all()  # some watches may need a redirect",
@@ -80,11 +80,11 @@ _ROWS = (
         Edit("shardkv.cluster.verify.replica_eviction", "now[1].term == mark.term and ", ""),
     ),
     (
-        "W09", "a former leader reports a divergence indefinitely", INSPECTING,
+        "W09", "a former leader reports a divergence indefinitely", SCRUBBER,
         Edit("shardkv.cluster.verify.scrubber", "if one[0] not in led]", "if not led]"),
     ),
     (
-        "W10", "the collector does not recheck a newly committed file", CLEANER,
+        "W10", "the collector does not recheck a newly committed file", FILE_GC,
         Edit(
             "shardkv.node.file_gc",
             "if await clerk.files.names(record.key, file, None):  # c3",
@@ -92,11 +92,11 @@ _ROWS = (
         ),
     ),
     (
-        "W11", "a slow writer does not signal that it is alive", SLOW,
+        "W11", "a slow writer does not signal that it is alive", SLOW_WRITER,
         Edit("shardkv.client.recipes.files", "if ms == 0:", "if ms is None:"),
     ),
     (
-        "W12", "an abandoned upload is still committed", CLEANER,
+        "W12", "an abandoned upload is still committed", FILE_GC,
         Edit(
             "shardkv.client.recipes.files",
             "checks = [Version(record_key(self._id), self._record[0])]",
@@ -134,7 +134,7 @@ _ROWS = (
         Edit("shardkv.client.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
     ),
     (
-        "W18", "a snapshot mixes rows from two replies", TOGETHER,
+        "W18", "a snapshot mixes rows from two replies", SNAPSHOTS,
         Edit(
             "shardkv.client.txn.snapshots",
             "if LOCKED not in reply.results:",
@@ -142,7 +142,7 @@ _ROWS = (
         ),
     ),
     (
-        "W19", "of two reads of a key, one is returned and the other validated", TOGETHER,
+        "W19", "of two reads of a key, one is returned and the other validated", SNAPSHOTS,
         Edit(
             "shardkv.client.txn.optimistic",
             "rw_set.rows.setdefault(name, row)",
@@ -154,7 +154,7 @@ _ROWS = (
         Edit("shardkv.group.server.locks", "if not queue.is_complete:", "if False:"),
     ),
     (
-        "W21", "due keys beyond the first scan are never expired", LIFETIMES,
+        "W21", "due keys beyond the first scan are never expired", TTLS,
         Edit(
             "shardkv.group.statemachine.ttl",
             "self.next_check, self._index_lo = check_at, self._index_key(check_at, key)",

@@ -19,11 +19,12 @@ import pytest
 
 
 class Edit(NamedTuple):
-    """A text of a module, and what stands there instead. To call it is to break the safeguard.
+    """A text substitution in a module's source. Calling it applies the mutation.
 
     Args:
-        module: Its name, as for `import`.
-        old: It stands there once; so it may have more of the line than changes.
+        module: The module's import name.
+        old: The text to replace. It must occur exactly once, so it may include more of the line
+            than the part that changes.
     """
 
     module: str
@@ -31,14 +32,15 @@ class Edit(NamedTuple):
     new: str
 
     def sources(self) -> tuple[str, str]:
-        """The module before and after.
+        """Return the module's source before and after the edit.
 
         Raises:
-            LookupError: The text is not there, or more than once: the row is to follow the code.
+            LookupError: `old` is missing or occurs more than once. Update the row to match the
+                code.
         """
         source = Path(importlib.import_module(self.module).__file__ or "").read_text()
-        if (times := source.count(self.old)) != 1:
-            raise LookupError(f"{self.old!r} stands {times} times in {self.module}")
+        if (count := source.count(self.old)) != 1:
+            raise LookupError(f"{self.old!r} occurs {count} times in {self.module}, expected once")
         return source, source.replace(self.old, self.new)
 
     def __call__(self, patch: pytest.MonkeyPatch) -> None:
@@ -46,61 +48,67 @@ class Edit(NamedTuple):
 
 
 def replace(patch: pytest.MonkeyPatch, module: ModuleType, before: str, after: str) -> None:
-    """Give a module's functions and constants what another source makes of them.
+    """Patch a module's functions and constants to match the source `after`.
 
     Raises:
-        LookupError: Nothing comes out otherwise.
+        LookupError: No function or constant changed.
     """
     name = module.__file__ or ""
     old, new = [compile(source, name, "exec") for source in (before, after)]
     changed = replace_functions(patch, (old, new))
-    was, constants = _constants(before), _constants(after)
-    for constant in [one for one in was if constants.get(one, was[one]) != was[one]]:
-        value, known = eval(constants[constant], dict(vars(module))), vars(module)[constant]
-        for other in [one for one in sys.modules.values() if vars(one).get(constant) is known]:
+    old_values, new_values = _constants(before), _constants(after)
+    for constant in [
+        key for key in old_values if new_values.get(key, old_values[key]) != old_values[key]
+    ]:
+        value, original = eval(new_values[constant], dict(vars(module))), vars(module)[constant]
+        for other in [
+            loaded for loaded in sys.modules.values() if vars(loaded).get(constant) is original
+        ]:
             patch.setitem(vars(other), constant, value)
             changed += 1
     if not changed:
-        raise LookupError(f"nothing in {module.__name__} comes out otherwise")
+        raise LookupError(f"the edit changes no function or constant in {module.__name__}")
 
 
 def replace_functions(patch: pytest.MonkeyPatch, *modules: tuple[CodeType, CodeType]) -> int:
-    """Give all functions the code that they have in another version of their module; returns how
-    many came out otherwise.
+    """Give each function the code that it has in another version of its module.
 
     Args:
-        modules: Each as it is, and the other version.
+        modules: The current and the replacement code of each module.
+
+    Returns:
+        The number of functions that changed.
     """
     codes = {}
     for before, after in modules:
-        new = dict(_codes(after))
-        for key, code in _codes(before):
+        new = dict(_code_objects(after))
+        for key, code in _code_objects(before):
             if new.get(key, code) != code:
                 codes[code.co_filename, code.co_firstlineno, code.co_qualname] = new[key]
     changed = 0
-    for each in gc.get_objects():
-        if type(each) is FunctionType:
-            now = each.__code__
-            code = codes.get((now.co_filename, now.co_firstlineno, now.co_qualname))
+    for obj in gc.get_objects():
+        if type(obj) is FunctionType:
+            current = obj.__code__
+            code = codes.get((current.co_filename, current.co_firstlineno, current.co_qualname))
             if code is not None:
-                patch.setattr(each, "__code__", code)
+                patch.setattr(obj, "__code__", code)
                 changed += 1
     return changed
 
 
-def _codes(module: CodeType) -> Iterator[tuple[tuple[str, int], CodeType]]:
-    """A module's functions, by their names and how often each name stood there before."""
+def _code_objects(module: CodeType) -> Iterator[tuple[tuple[str, int], CodeType]]:
+    """Yield a module's code objects, keyed by qualified name and occurrence of that name."""
     seen: Counter[str] = Counter()
-    left = [module]
-    while left:
-        code = left.pop()
+    stack = [module]
+    while stack:
+        code = stack.pop()
         yield (code.co_qualname, seen[code.co_qualname]), code
         seen[code.co_qualname] += 1
-        left += [each for each in reversed(code.co_consts) if isinstance(each, CodeType)]
+        stack += [const for const in reversed(code.co_consts) if isinstance(const, CodeType)]
 
 
 def _constants(source: str) -> dict[str, str]:
-    """What the top level calls by a name in capitals."""
+    """Return the source expression of each top-level constant with an uppercase name."""
     found = {}
     for node in ast.parse(source).body:
         target = node.target if isinstance(node, ast.AnnAssign) else None

@@ -19,113 +19,117 @@ OPTIONS: Final = (
     "addopts=--import-mode=importlib -p no:schemathesis",
     *("-p", "no:cacheprovider", "-p", "no:xdist", "-p", "no:terminal"),
 )
-SLOWER: Final = 5
-"""So many times its usual seconds a test may take before it counts as failed; and some more."""
-MORE_SECONDS: Final = 2.0
+SLOWDOWN_MAX: Final = 5
+"""A test fails if it exceeds this multiple of its usual CPU time, plus `EXTRA_SECONDS`."""
+EXTRA_SECONDS: Final = 2.0
 READY: Final = "ready\n"
 
 
 class TrialResult(NamedTuple):
-    """A test that has come to its end."""
+    """The result of a finished test."""
 
     test: str
     passed: bool
     seconds: float
-    """Of processors, with its setup; that depends little on what else the machine does."""
-    told: list[str]
-    """What was asked for after it."""
+    """CPU time, including setup. It depends little on the machine's other load."""
+    collected: list[str]
+    """What the `collect` callback returned after the test."""
 
 
 def run_tests(
     items: Sequence[pytest.Item],
     *,
-    before: Callable[[], object] = lambda: None,
-    ask: Callable[[], list[str]] = list,
-    usual: Callable[[pytest.Item], float] = lambda item: 60.0,
+    setup: Callable[[], object] = lambda: None,
+    collect: Callable[[], list[str]] = list,
+    usual_seconds: Callable[[pytest.Item], float] = lambda item: 60.0,
 ) -> Generator[TrialResult, None, None]:
-    """Run tests in a new process, and yield each as it ends, until the caller has enough.
+    """Run tests in a child process and yield each result, until the caller stops iterating.
 
     Args:
-        before: Called there first.
-        ask: Called there after each test.
-        usual: What a test costs as a rule, in seconds; one that costs many times as much is killed,
-            and has failed.
+        setup: Called in the child before the first test.
+        collect: Called in the child after each test.
+        usual_seconds: Returns a test's usual CPU time. A test that takes many times as long is
+            killed and counts as failed.
     """
-    left = list(items)
-    while left:
+    remaining = list(items)
+    while remaining:
         gc.collect()
-        from_it, to = os.pipe()
+        read_fd, write_fd = os.pipe()
         child = os.fork()
         if not child:
-            os.close(from_it)
-            _play_here(left, to, before, ask, usual)
-        os.close(to)
+            os.close(read_fd)
+            _run_in_child(remaining, write_fd, setup, collect, usual_seconds)
+        os.close(write_fd)
         os.setpgid(child, child)
         try:
-            with open(from_it) as lines:
+            with open(read_fd) as lines:
                 if lines.readline() != READY:
-                    raise RuntimeError("what comes before the tests has failed")
+                    raise RuntimeError("setup failed in the child process")
                 for line in lines:
-                    left.pop(0)
+                    remaining.pop(0)
                     yield TrialResult(*json.loads(line))
         finally:
             os.killpg(child, signal.SIGKILL)
             os.waitpid(child, 0)
-        if left:
-            item = left.pop(0)
-            yield TrialResult(item.nodeid, False, SLOWER * usual(item), [])
+        if remaining:
+            item = remaining.pop(0)
+            yield TrialResult(item.nodeid, False, SLOWDOWN_MAX * usual_seconds(item), [])
 
 
-def _play_here(
+def _run_in_child(
     items: Sequence[pytest.Item],
-    to: int,
-    before: Callable[[], object],
-    ask: Callable[[], list[str]],
-    usual: Callable[[pytest.Item], float],
+    write_fd: int,
+    setup: Callable[[], object],
+    collect: Callable[[], list[str]],
+    usual_seconds: Callable[[pytest.Item], float],
 ) -> None:
     status = 3
     try:
-        quiet = os.open(os.devnull, os.O_RDWR)
+        devnull = os.open(os.devnull, os.O_RDWR)
         for stream in (0, 1, 2):
-            os.dup2(quiet, stream)
-        before()
-        os.write(to, READY.encode())
-        began = spent()
-        for item, then in zip(items, [*items[1:], None], strict=True):
-            seconds = int(_own() + SLOWER * usual(item) + MORE_SECONDS) + 1
+            os.dup2(devnull, stream)
+        setup()
+        os.write(write_fd, READY.encode())
+        started = cpu_seconds()
+        for item, next_item in zip(items, [*items[1:], None], strict=True):
+            seconds = (
+                int(_rusage_seconds() + SLOWDOWN_MAX * usual_seconds(item) + EXTRA_SECONDS) + 1
+            )
             resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
             failed = item.session.testsfailed
-            item.config.hook.pytest_runtest_protocol(item=item, nextitem=then)
-            now = spent()
+            item.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
+            now = cpu_seconds()
             passed = item.session.testsfailed == failed
-            line = json.dumps((item.nodeid, passed, round(now - began, 4), ask()))
-            os.write(to, f"{line}\n".encode())
-            began = now
+            line = json.dumps((item.nodeid, passed, round(now - started, 4), collect()))
+            os.write(write_fd, f"{line}\n".encode())
+            started = now
         status = 0
     finally:
         os._exit(status)
 
 
-def spent() -> float:
-    """Seconds of processors so far, with those of programs that have ended."""
-    return _own() + _own(resource.RUSAGE_CHILDREN)
+def cpu_seconds() -> float:
+    """Return the CPU time used so far, including that of terminated child processes."""
+    return _rusage_seconds() + _rusage_seconds(resource.RUSAGE_CHILDREN)
 
 
-def _own(who: int = resource.RUSAGE_SELF) -> float:
-    used = resource.getrusage(who)
-    return used.ru_utime + used.ru_stime
+def _rusage_seconds(who: int = resource.RUSAGE_SELF) -> float:
+    usage = resource.getrusage(who)
+    return usage.ru_utime + usage.ru_stime
 
 
-def found(paths: Sequence[str], use: Callable[[pytest.Session], None], *options: str) -> int:
-    """Let pytest find tests, and call `use` when it would run them."""
+def with_collected_tests(
+    paths: Sequence[str], callback: Callable[[pytest.Session], None], *options: str
+) -> int:
+    """Collect tests with pytest, and call `callback` instead of running them."""
 
     class Plugin:
         def pytest_collectreport(self, report: pytest.CollectReport) -> None:
             if report.failed:
-                print(f"left out: {report.longreprtext}", file=sys.stderr)
+                print(f"collection failed: {report.longreprtext}", file=sys.stderr)
 
         def pytest_runtestloop(self, session: pytest.Session) -> bool:
-            use(session)
+            callback(session)
             return True
 
     return int(pytest.main([*OPTIONS, *options, *paths], plugins=[Plugin()]))

@@ -15,7 +15,7 @@ from tests.scorecard.trials import Row, tests
 Patch = pytest.MonkeyPatch
 
 
-def each_replica_waits_as_it_likes(patch: Patch) -> None:
+def independent_election_timeouts(patch: Patch) -> None:
     rng = Random(1)
     patch.setattr(SharedElectionTimeout, "fraction", lambda self, now: rng.random())
 
@@ -31,7 +31,7 @@ def rows() -> list[Row]:
             ("test",), tests("tests/shardkv/cluster/healing/test_planner.py::"
                              "test_leader_placement_converges_under_any_load")),
         Row("V03", "colocated groups use independent election timeouts",
-            each_replica_waits_as_it_likes, ("test",),
+            independent_election_timeouts, ("test",),
             tests("tests/simulation/test_leader_placement.py::"
                   "test_groups_fail_over_to_the_same_node")),
         Row("V04", "a stopping node picks each group's successor separately",
@@ -57,8 +57,8 @@ def rows() -> list[Row]:
             ("test",), tests("tests/shardkv/cluster/healing/test_preconditions.py::"
                              "test_the_planner_drops_a_harmful_step_that_a_rule_has_not_checked")),
         Row("V09", "scale-out restores a replica that an operator removed",
-            lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
-                copies: wishes),
+            lambda p: p.setattr(replication_factor, "_with_factor", lambda factors, gid,
+                voters: factors),
             ("test",), tests("tests/shardkv/cluster/admin/test_replication_factor.py::"
                              "test_replication_factor_is_lowered_before_removing_a_voter")),
         Row("V30", "leaders move between nodes that share a CPU quota",

@@ -1,8 +1,9 @@
 """Apply small mutations to a file, one at a time, and report those that no test detects.
 
     python -m tests.scorecard.mistakes shardkv/group/server/change_feed.py
-    python -m tests.scorecard.mistakes shardkv/group/server/change_feed.py
-    tests/shardkv/group/server python -m tests.scorecard.mistakes shardkv --some 100
+    python -m tests.scorecard.mistakes shardkv/group/server/change_feed.py \\
+        tests/shardkv/group/server
+    python -m tests.scorecard.mistakes shardkv --some 100
 
 The mutations imitate common mistakes: an off-by-one error, a wrong comparison, an omitted condition
 or line, or a branch that is never taken. Review the survivors, because some of them do not change
@@ -26,12 +27,12 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.scorecard.block_coverage import IN_PROCESS, QUICK, reach, reached
+from tests.scorecard.block_coverage import IN_PROCESS, QUICK, load_coverage, record_coverage
 from tests.scorecard.block_instrumentation import block_at, blocks
 from tests.scorecard.edits import replace_functions
-from tests.scorecard.forked import TrialResult, found, run_tests
+from tests.scorecard.forked import TrialResult, run_tests, with_collected_tests
 
-_COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
+_COMPARISON_SWAPS: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,
     ast.LtE: ast.Lt,
     ast.Gt: ast.GtE,
@@ -43,124 +44,133 @@ _COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.In: ast.NotIn,
     ast.NotIn: ast.In,
 }
-_CALCULATED: Final[dict[type[ast.operator], type[ast.operator]]] = {
+_OPERATOR_SWAPS: Final[dict[type[ast.operator], type[ast.operator]]] = {
     ast.Add: ast.Sub,
     ast.Sub: ast.Add,
 }
-_LEFT_OUT: Final = (ast.AugAssign, ast.Delete, ast.Continue, ast.Raise)
+_REMOVABLE: Final = (ast.AugAssign, ast.Delete, ast.Continue, ast.Raise)
 
 
-class Mistake(NamedTuple):
+class Mutant(NamedTuple):
     line: int
     text: str
     module: ast.Module
 
 
-def mistakes(source: str, first: int, last: int) -> Iterator[Mistake]:
-    """All that there are to make in these lines."""
-    whole = ast.parse(source)
-    for number, node in enumerate(ast.walk(whole)):
+def mutants(source: str, first: int, last: int) -> Iterator[Mutant]:
+    """Yield every possible mutant of the lines from `first` to `last`."""
+    tree = ast.parse(source)
+    for number, node in enumerate(ast.walk(tree)):
         if not first <= getattr(node, "lineno", 0) <= last:
             continue
-        for which in range(len(_changes(node))):
-            changed = copy.deepcopy(whole)
-            wrong = next(one for at, one in enumerate(ast.walk(changed)) if at == number)
-            before = _shown(wrong)
-            line = _changes(wrong)[which]() or wrong.lineno
-            yield Mistake(
-                line, f"{before}  ->  {_shown(wrong)}", ast.fix_missing_locations(changed)
+        for choice in range(len(_mutators(node))):
+            changed = copy.deepcopy(tree)
+            target = next(
+                candidate for index, candidate in enumerate(ast.walk(changed)) if index == number
+            )
+            before = _summarize(target)
+            line = _mutators(target)[choice]() or target.lineno
+            yield Mutant(
+                line, f"{before}  ->  {_summarize(target)}", ast.fix_missing_locations(changed)
             )
 
 
-def _shown(node: ast.AST) -> str:
+def _summarize(node: ast.AST) -> str:
     return " / ".join(line.strip() for line in ast.unparse(node).splitlines())[:150]
 
 
-def _changes(node: ast.AST) -> list[Callable[[], int | None]]:
-    """Each makes one mistake, in place, and may say in which line."""
-    made: list[Callable[[], int | None]] = []
+def _mutators(node: ast.AST) -> list[Callable[[], int | None]]:
+    """Return functions that each mutate the node in place and may return the affected line."""
+    mutators: list[Callable[[], int | None]] = []
     match node:
-        case ast.Compare(ops=[op, *_]) if type(op) in _COMPARED:
-            made.append(lambda: node.ops.__setitem__(0, _COMPARED[type(op)]()))
+        case ast.Compare(ops=[op, *_]) if type(op) in _COMPARISON_SWAPS:
+            mutators.append(lambda: node.ops.__setitem__(0, _COMPARISON_SWAPS[type(op)]()))
         case ast.BoolOp(op=op, values=values):
-            made += [
-                lambda at=at: values.__setitem__(at, ast.Constant(isinstance(op, ast.And)))
-                for at in range(len(values))
+            mutators += [
+                lambda index=index: values.__setitem__(index, ast.Constant(isinstance(op, ast.And)))
+                for index in range(len(values))
             ]
-        case ast.BinOp(op=op) if type(op) in _CALCULATED:
-            made.append(lambda: setattr(node, "op", _CALCULATED[type(op)]()))
+        case ast.BinOp(op=op) if type(op) in _OPERATOR_SWAPS:
+            mutators.append(lambda: setattr(node, "op", _OPERATOR_SWAPS[type(op)]()))
         case ast.IfExp():
-            made.append(lambda: setattr(node, "test", ast.Constant(True)))
-            made.append(lambda: setattr(node, "test", ast.Constant(False)))
+            mutators.append(lambda: setattr(node, "test", ast.Constant(True)))
+            mutators.append(lambda: setattr(node, "test", ast.Constant(False)))
         case ast.If() | ast.While():
-            made.append(lambda: setattr(node, "test", ast.Constant(False)))
+            mutators.append(lambda: setattr(node, "test", ast.Constant(False)))
     for name in ("body", "orelse", "finalbody"):
         body = getattr(node, name, None)
         if isinstance(body, list) and not isinstance(node, (ast.ClassDef, ast.Module)):
-            made += [
-                lambda at=at, body=body: _leave_out(body, at)
-                for at, one in enumerate(body)
-                if isinstance(one, _LEFT_OUT)
-                or (isinstance(one, ast.Expr) and not isinstance(one.value, ast.Constant))
+            mutators += [
+                lambda index=index, body=body: _remove_statement(body, index)
+                for index, statement in enumerate(body)
+                if isinstance(statement, _REMOVABLE)
+                or (
+                    isinstance(statement, ast.Expr)
+                    and not isinstance(statement.value, ast.Constant)
+                )
             ]
-    return made
+    return mutators
 
 
-def _leave_out(body: list[ast.stmt], at: int) -> int:
-    line = body[at].lineno
-    body[at] = ast.copy_location(ast.Expr(ast.Constant(f"no {_shown(body[at])[:60]}")), body[at])
+def _remove_statement(body: list[ast.stmt], index: int) -> int:
+    line = body[index].lineno
+    body[index] = ast.copy_location(
+        ast.Expr(ast.Constant(f"no {_summarize(body[index])[:60]}")), body[index]
+    )
     return line
 
 
 def sources(path: Path) -> list[Path]:
-    """Those that are meant by a file or a directory."""
+    """Return the file itself, or all Python files under a directory."""
     return sorted(path.rglob("*.py")) if path.is_dir() else [path]
 
 
-def try_out(session: pytest.Session, chosen: argparse.Namespace) -> None:
-    """Make each mistake, and run the tests that run its block, the cheapest first."""
-    first, _, last = chosen.lines.partition("-")
-    made = [
-        (path, mistake)
-        for path in sources(chosen.file)
-        for mistake in mistakes(path.read_text(), int(first), int(last))
+def run_mutants(session: pytest.Session, args: argparse.Namespace) -> None:
+    """Apply each mutation and run the tests that cover its block, cheapest first."""
+    first, _, last = args.lines.partition("-")
+    selected = [
+        (path, mutant)
+        for path in sources(args.file)
+        for mutant in mutants(path.read_text(), int(first), int(last))
     ]
-    if chosen.some:
-        made = Random(chosen.seed).sample(made, min(chosen.some, len(made)))
-    reach(session.items)
-    known, every = reached(), blocks()
+    if args.some:
+        selected = Random(args.seed).sample(selected, min(args.some, len(selected)))
+    record_coverage(session.items)
+    coverage, all_blocks = load_coverage(), blocks()
     items = {item.nodeid: item for item in session.items}
-    noticed = 0
-    for path, mistake in made:
-        block = block_at(every, path.resolve(), mistake.line)
-        tests = [test for test in known.who_runs({block.key} if block else ()) if test in items]
+    detected = 0
+    for path, mutant in selected:
+        block = block_at(all_blocks, path.resolve(), mutant.line)
+        tests = [
+            test for test in coverage.tests_covering({block.key} if block else ()) if test in items
+        ]
         trials = run_tests(
             [items[test] for test in tests],
-            before=partial(_make, path, mistake),
-            usual=lambda item: known.seconds[item.nodeid],
+            setup=partial(_apply, path, mutant),
+            usual_seconds=lambda item: coverage.seconds[item.nodeid],
         )
-        if _is_noticed(trials, chosen.seconds):
-            noticed += 1
+        if _is_detected(trials, args.seconds):
+            detected += 1
         else:
-            runs = "" if tests else "no test runs it: "
-            print(f"{path}:{mistake.line}: {runs}{mistake.text}", flush=True)
-    print(f"{noticed} of {len(made)} were noticed")
+            note = "" if tests else "no test runs it: "
+            print(f"{path}:{mutant.line}: {note}{mutant.text}", flush=True)
+    print(f"{detected} of {len(selected)} mutations were detected")
 
 
-def _make(path: Path, mistake: Mistake) -> None:
+def _apply(path: Path, mutant: Mutant) -> None:
     name = importlib.import_module(
         ".".join(path.with_suffix("").parts).removesuffix(".__init__")
     ).__file__
-    codes = compile(path.read_text(), name or "", "exec"), compile(mistake.module, name, "exec")
+    codes = compile(path.read_text(), name or "", "exec"), compile(mutant.module, name, "exec")
     replace_functions(pytest.MonkeyPatch(), codes)
 
 
-def _is_noticed(trials: Generator[TrialResult, None, None], seconds_max: float) -> bool:
+def _is_detected(trials: Generator[TrialResult, None, None], seconds_max: float) -> bool:
     seconds = 0.0
     with closing(trials):
-        for one in trials:
-            seconds += one.seconds
-            if not one.passed:
+        for result in trials:
+            seconds += result.seconds
+            if not result.passed:
                 return True
             if seconds > seconds_max:
                 return False
@@ -168,15 +178,17 @@ def _is_noticed(trials: Generator[TrialResult, None, None], seconds_max: float) 
 
 
 def main() -> int:
-    arguments = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    arguments.add_argument("file", type=Path, help="or a directory")
-    arguments.add_argument("tests", nargs="*", help="as a rule all that `make verify` has")
-    arguments.add_argument("--lines", default="1-99999", help="mistakes in these alone: 10-50")
-    arguments.add_argument("--some", type=int, help="so many, drawn from all")
-    arguments.add_argument("--seed", type=int, default=0, help="draws others")
-    arguments.add_argument("--seconds", type=float, default=4, help="of a processor, for each")
-    chosen = arguments.parse_args()
-    return found(chosen.tests or [*IN_PROCESS], partial(try_out, chosen=chosen), *QUICK)
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("file", type=Path, help="file or directory to mutate")
+    parser.add_argument("tests", nargs="*", help="tests to run (default: those of `make verify`)")
+    parser.add_argument("--lines", default="1-99999", help="line range to mutate, such as 10-50")
+    parser.add_argument("--some", type=int, help="test a random sample of this many mutations")
+    parser.add_argument("--seed", type=int, default=0, help="seed for the random sample")
+    parser.add_argument("--seconds", type=float, default=4, help="CPU time limit per mutation")
+    args = parser.parse_args()
+    return with_collected_tests(
+        args.tests or [*IN_PROCESS], partial(run_mutants, args=args), *QUICK
+    )
 
 
 if __name__ == "__main__":

@@ -3,13 +3,13 @@
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-DOORS = "tests/shardkv/node/auth/test_permissions_on_all_endpoints.py::"
+ENDPOINTS = "tests/shardkv/node/auth/test_permissions_on_all_endpoints.py::"
 PREFIXES = "tests/shardkv/group/server/test_authorization.py::"
 HTTP = "tests/shardkv/http/test_users.py::"
-TWIN = DOORS + "test_limited_user_matches_model_on_every_endpoint[0]"
+MODEL = ENDPOINTS + "test_limited_user_matches_model_on_every_endpoint[0]"
 FILES = PREFIXES + "test_knowing_a_file_id_does_not_allow_modifying_the_file"
 TWO_USERS = PREFIXES + "test_user_cannot_resolve_another_users_transaction"
-LIMITED = "shardkv.group.server.authorization"
+AUTHORIZATION = "shardkv.group.server.authorization"
 OPERATIONS = "shardkv.access.operations"
 STORE = "shardkv.node.auth.authorized_store"
 MATRIX = (
@@ -22,7 +22,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
         "P01", "a method without a rule is open to all users",
         Edit("shardkv.node.auth.rpc_authorizer", "rule = METHODS.get(method)",
              "rule = METHODS.get(method, AccessRule.USER)"),
-        DOORS + "test_every_rpc_enforces_its_permission",
+        ENDPOINTS + "test_every_rpc_enforces_its_permission",
     ),
     (
         "P02", "the server's handshake reply includes its credential",
@@ -33,27 +33,27 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P03", "only the first part of a `Commit` is authorized",
         Edit(OPERATIONS, "in command.parts:", "in command.parts[:1]:"),
-        TWIN,
+        MODEL,
     ),
     (
         "P04", "a key that is a prefix of a granted prefix is allowed",
         Edit("shardkv.access.permissions", "if key.startswith(prefixes):",
              "if any(key.startswith(one) or one.startswith(key) for one in prefixes):"),
-        TWIN,
+        MODEL,
     ),
     (
         "P05", "a key is read before authorization, revealing its absence",
-        Edit(LIMITED, "        if not rejected and not unchecked:",
+        Edit(AUTHORIZATION, "        if not rejected and not unchecked:",
              "        for at in [*rejected] if len(frame.operations) == 1 else ():\n"
              "            if not isinstance(frame.operations[at], Proposal):\n"
              "                (row,) = decode_reply(await self._service.kv(body)).results or (0,)\n"
              "                rejected = rejected if getattr(row, 'version', 1) else {}\n"
              "        if not rejected and not unchecked:"),
-        TWIN,
+        MODEL,
     ),
     (
         "P06", "a waiting change feed request is not reauthorized",
-        Edit(LIMITED, "if method not in (HINT, HINT_2) or",
+        Edit(AUTHORIZATION, "if method not in (HINT, HINT_2) or",
              "if method not in (HINT, HINT_2, CHANGE_FEED) or method != CHANGE_FEED and"),
         PREFIXES + "test_waiting_requests_are_reauthorized_before_the_reply",
     ),
@@ -89,23 +89,24 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P12", "a `Finish` is accepted for another user's transaction",
-        Edit(LIMITED, "        yield (command.id.home, command.id.session), _EXPIRED\n",
+        Edit(AUTHORIZATION, "        yield (command.id.home, command.id.session), _EXPIRED\n",
              "        pass\n"),
         TWO_USERS,
     ),
     (
         "P21", "a `Prepare` may name another user's session as its home",
-        Edit(LIMITED, "if isinstance(command, Prepare):", "if False:"),
+        Edit(AUTHORIZATION, "if isinstance(command, Prepare):", "if False:"),
         TWO_USERS,
     ),
     (
         "P22", "any user may use a session that has no owner",
-        Edit(LIMITED, "if owners[session] != user:", 'if owners[session] not in (user, ""):'),
+        Edit(AUTHORIZATION, "if owners[session] != user:", 'if owners[session] not in (user, ""):'),
         PREFIXES + "test_session_ownership_survives_elections_and_migration",
     ),
     (
         "P23", "a user may overwrite the record of another user's file",
-        Edit(LIMITED, 'if not may_write_file(caller.permissions, row.value or b""):', "if False:"),
+        Edit(AUTHORIZATION, 'if not may_write_file(caller.permissions, row.value or b""):',
+             "if False:"),
         FILES,
     ),
     (
@@ -115,7 +116,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P25", "any user that knows a chunk's ID may read it",
-        Edit(LIMITED, "elif not caller.permissions.may_read(file):", "elif False:"),
+        Edit(AUTHORIZATION, "elif not caller.permissions.may_read(file):", "elif False:"),
         PREFIXES + "test_download_fails_when_read_permission_is_revoked",
     ),
     (
@@ -147,7 +148,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P35", "a hinted delete needs only read permission",
-        Edit(LIMITED, "needs.READ if decoded.op in _READS", "needs.READ if decoded.value is None"),
+        Edit(AUTHORIZATION, "needs.READ if decoded.op in _READS",
+             "needs.READ if decoded.value is None"),
         MATRIX + "[native-several]",
     ),
     (

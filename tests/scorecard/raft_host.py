@@ -30,7 +30,7 @@ def any_message_restarts_the_timer(patch: Patch) -> None:
     patch.setattr(Raft, "step", broken)
 
 
-def no_empty_entry(patch: Patch) -> None:
+def skip_no_op_entry(patch: Patch) -> None:
     append = Leader.append
 
     def broken(self: Leader, kind: EntryKind, data: bytes) -> Any:
@@ -39,7 +39,7 @@ def no_empty_entry(patch: Patch) -> None:
     patch.setattr(Leader, "append", broken)
 
 
-def begin_without_a_promise(patch: Patch) -> None:
+def default_missing_hard_state(patch: Patch) -> None:
     decode = raft.disk.group_log.decode_hard_state  # type: ignore[attr-defined]
 
     def broken(gid: Any, raw: bytes | None) -> HardState:
@@ -49,8 +49,8 @@ def begin_without_a_promise(patch: Patch) -> None:
     patch.setattr(raft.disk.log_store, "_check_promised_votes", lambda *args: None)
 
 
-def go_on(patch: Patch) -> None:
-    """Whatever goes wrong in a replica is not the replica's end."""
+def never_stop_replica(patch: Patch) -> None:
+    """A replica keeps running after any error."""
     patch.setattr(Replica, "stop", lambda self, because: None)
 
 
@@ -68,51 +68,53 @@ def read_on_a_follower(patch: Patch) -> None:
 
 
 def a_transfer_outlives_its_term(patch: Patch) -> None:
-    become, begin = Raft._become_follower, Leader.__init__
+    become_follower, init = Raft._become_follower, Leader.__init__
 
-    def kept(self: Raft, *args: Any) -> None:
-        led = self._leader
-        if led is not None and led.transfer is not None:
-            self._state.kept = led.transfer._replace(  # type: ignore[attr-defined]
+    def save_transfer(self: Raft, *args: Any) -> None:
+        leader = self._leader
+        if leader is not None and leader.transfer is not None:
+            self._state.kept = leader.transfer._replace(  # type: ignore[attr-defined]
                 expires_at=float("inf")
             )
-        become(self, *args)
+        become_follower(self, *args)
 
-    def restored(self: Leader, state: Any, now: float) -> None:
-        begin(self, state, now)
+    def restore_transfer(self: Leader, state: Any, now: float) -> None:
+        init(self, state, now)
         self.transfer = getattr(state, "kept", None)
 
-    patch.setattr(Raft, "_become_follower", kept)
-    patch.setattr(Leader, "__init__", restored)
+    patch.setattr(Raft, "_become_follower", save_transfer)
+    patch.setattr(Leader, "__init__", restore_transfer)
 
 
 def retry_a_failed_write(patch: Patch) -> None:
     patch.setattr(leveldb.LevelDB, "_fail", lambda self, error: None)
 
 
-def leveldb_with(patch: Patch, **changed: Any) -> None:
+def leveldb_with(patch: Patch, **overrides: Any) -> None:
     real = leveldb.plyvel.DB
 
-    def opened(*args: Any, **options: Any) -> Any:
-        return real(*args, **{**options, **changed})
+    def open_db(*args: Any, **options: Any) -> Any:
+        return real(*args, **{**options, **overrides})
 
-    shim = types.SimpleNamespace(**{**vars(leveldb.plyvel), "DB": opened})
+    shim = types.SimpleNamespace(**{**vars(leveldb.plyvel), "DB": open_db})
     patch.setattr(leveldb, "plyvel", shim)
 
 
-def create_at_a_start(patch: Patch) -> None:
-    def broken(path: Any, options: Any = leveldb.DATA_OPTIONS, **more: Any) -> Any:
+def create_missing_database(patch: Patch) -> None:
+    def broken(path: Any, options: Any = leveldb.DATA_OPTIONS, **kwargs: Any) -> Any:
         path.mkdir(exist_ok=True)
-        trust = more.pop("trust_log")
-        failed = more.pop("on_failure", leveldb.abort_process)
-        return leveldb.LevelDB._lock_and_open(path, options, failed, create=False, trust_log=trust)
+        trust = kwargs.pop("trust_log")
+        on_failure = kwargs.pop("on_failure", leveldb.abort_process)
+        return leveldb.LevelDB._lock_and_open(
+            path, options, on_failure, create=False, trust_log=trust
+        )
 
     leveldb_with(patch, create_if_missing=True)
     patch.setattr(leveldb.LevelDB, "open", broken)
 
 
-def values_unverified(patch: Patch) -> None:
-    """Reads believe whatever bytes the tables hold."""
+def skip_checksums(patch: Patch) -> None:
+    """Reads return the bytes in the tables without verifying their checksums."""
     real = leveldb.plyvel.DB
 
     class Unverified:
@@ -137,41 +139,42 @@ def forget_tombstones(patch: Patch) -> None:
     patch.setattr(LogStore, "tombstone", lambda self, gid: ReplicaId(0))
 
 
-def told_in_pieces(patch: Patch) -> None:
-    tell = leveldb.LevelDB._write_unsynced
+def write_batch_row_by_row(patch: Patch) -> None:
+    write = leveldb.LevelDB._write_unsynced
 
     def broken(self: leveldb.LevelDB, batch: Batch) -> None:
         for key, value in batch.items():
-            tell(self, Batch({key: value}))
+            write(self, Batch({key: value}))
 
     patch.setattr(leveldb.LevelDB, "_write_unsynced", broken)
 
 
-def ranges_of_what_leveldb_has(patch: Patch) -> None:
+def scan_ignores_write_buffer(patch: Patch) -> None:
     patch.setattr(WriteBuffer, "writes_in", lambda self, lo, hi: [])
 
 
 def rows() -> list[Row]:
-    case, disk = ("test",), "tests/raft/disk/"
+    by_test, disk = ("test",), "tests/raft/disk/"
     reads = Safeguard("D11", "", read_on_a_follower, ("R14",), knobs={"reads": 0.7})
     return [
-        Row("A26", "a missing hard state is treated as term 0", begin_without_a_promise, case,
+        Row("A26", "a missing hard state is treated as term 0", default_missing_hard_state, by_test,
             tests(disk + "test_log_store.py::test_damaged_record_error_names_the_record")),
-        Row("B28", "a failed disk write is retried", retry_a_failed_write, case,
+        Row("B28", "a failed disk write is retried", retry_a_failed_write, by_test,
             tests(disk + "test_leveldb.py::test_failed_sync_fails_all_later_operations")),
         Row("D11", "followers serve reads from local state",
             read_on_a_follower, ("R14",), chaos(reads)),
         Row("D13", "a leadership transfer outlives its term", a_transfer_outlives_its_term,
-            ("R16", "L2"), chaos(Safeguard("D13", "", go_on, ()))),
-        Row("G01", "startup may create a missing database", create_at_a_start, case,
+            ("R16", "L2"), chaos(Safeguard("D13", "", never_stop_replica, ()))),
+        Row("G01", "startup may create a missing database", create_missing_database, by_test,
             tests(disk + "test_leveldb.py::test_opening_creates_nothing")),
-        Row("G03", "verify_checksums=False", values_unverified, case,
+        Row("G03", "verify_checksums=False", skip_checksums, by_test,
             tests(disk + "test_leveldb.py::test_a_damaged_table_is_found_when_it_is_read")),
         Row("H04", "the data store's own WAL is trusted",
-            lambda p: p.setattr(leveldb, "set_wal_aside", lambda path: None), case,
+            lambda p: p.setattr(leveldb, "set_wal_aside", lambda path: None), by_test,
             tests(disk + "test_leveldb.py::test_untrusted_wal_is_set_aside_on_open")),
-        Row("K12", "the write buffer is written to LevelDB row by row", told_in_pieces, case,
+        Row("K12", "the write buffer is written to LevelDB row by row", write_batch_row_by_row,
+            by_test,
             tests(disk + "test_leveldb.py::test_crash_recovers_a_prefix_of_write_batches")),
-        Row("K13", "a range scan ignores the write buffer", ranges_of_what_leveldb_has, case,
+        Row("K13", "a range scan ignores the write buffer", scan_ignores_write_buffer, by_test,
             tests(disk + "test_leveldb.py::test_reads_are_consistent_across_buffers_and_leveldb")),
     ]  # fmt: skip

@@ -29,59 +29,69 @@ import pytest
 from raft.core.leader import Leader
 from raft.types import Entry, EntryId, EntryKind
 from tests.raft import test_safeguards as consensus
-from tests.scorecard.table import LISTED, NOT_THERE, rows
-from tests.scorecard.trials import FAILURES, Row, TestFailed, Trial, chaos, told_by
+from tests.scorecard.table import LISTED, NOT_IMPLEMENTED, rows
+from tests.scorecard.trials import FAILURES, Row, TestFailed, Trial, chaos, violated_invariants
 
 CANARY_SEEDS = 20
 
 
 @dataclass(frozen=True)
-class Line:
+class RowResult:
     id: str
     what: str
-    tries: int
+    trial_count: int
     verdict: str
-    good: bool
+    ok: bool
 
     def __str__(self) -> str:
-        tries = str(self.tries) if self.tries else ""
-        return f"| {self.id} | {self.what} | {tries} | {self.verdict} |"
+        trial_count = str(self.trial_count) if self.trial_count else ""
+        return f"| {self.id} | {self.what} | {trial_count} | {self.verdict} |"
 
 
-def judge(row: Row) -> Line:
-    """Play the row's trials until one catches the broken safeguard."""
-    tries = 0
+def evaluate(row: Row) -> RowResult:
+    """Run the row's trials until one detects the mutation."""
+    trial_count = 0
     for trial in row.trials():
-        tries += 1
-        error = _broken(row.breaks, trial)
+        trial_count += 1
+        error = _run_mutated(row.breaks, trial)
         if error is None:
             continue
-        named = told_by(error)
-        by = named[0] if named[0] not in ("test", "silent", "start") else _in_words(named[0])
-        if whole := _fails(trial):
-            return _line(row, tries, f"not caught: {trial.name} fails without it too: {whole}")
-        if not set(named) & set(row.caught_by):
-            return _line(row, tries, f"not caught as expected: {by} in {trial.name}: {error}")
-        return _line(row, tries, f"caught by {by}, {_where(trial, error)}", good=True)
-    return _line(row, tries, "not caught")
+        invariants = violated_invariants(error)
+        check = (
+            invariants[0]
+            if invariants[0] not in ("test", "silent", "start")
+            else _describe_check(invariants[0])
+        )
+        if baseline_error := _run_trial(trial):
+            return _result(
+                row, trial_count, f"not caught: {trial.name} also fails unmutated: {baseline_error}"
+            )
+        if not set(invariants) & set(row.caught_by):
+            return _result(
+                row, trial_count, f"not caught as expected: {check} in {trial.name}: {error}"
+            )
+        return _result(
+            row, trial_count, f"caught by {check}, {_describe_trial(trial, error)}", ok=True
+        )
+    return _result(row, trial_count, "not caught")
 
 
-def run_row(id_: str) -> Line:
-    """The line of a row, also if it could not be run."""
+def run_row(id_: str) -> RowResult:
+    """Return the result of a row, even if the row could not be run."""
     logging.disable(logging.CRITICAL)
     row = next(row for row in rows() if row.id == id_)
     try:
-        return judge(row)
+        return evaluate(row)
     except Exception as error:
         traceback.print_exc()
-        return _line(row, 0, f"not tried: {error!r}")
+        return _result(row, 0, f"not tried: {error!r}")
 
 
-def _where(trial: Trial, error: BaseException) -> str:
+def _describe_trial(trial: Trial, error: BaseException) -> str:
     return f"`{error}`" if isinstance(error, TestFailed) else trial.name
 
 
-def _in_words(name: str) -> str:
+def _describe_check(name: str) -> str:
     return {
         "test": "a named test",
         "silent": "an assertion that stops the replica",
@@ -89,34 +99,38 @@ def _in_words(name: str) -> str:
     }[name]
 
 
-def _line(row: Row, tries: int, verdict: str, *, good: bool = False) -> Line:
-    return Line(row.id, row.what, tries, " ".join(verdict.split())[:300], good)
+def _result(row: Row, trial_count: int, verdict: str, *, ok: bool = False) -> RowResult:
+    return RowResult(row.id, row.what, trial_count, " ".join(verdict.split())[:300], ok)
 
 
-class Breaking(pytest.MonkeyPatch):
-    """Puts broken functions in the place of whole ones, if they can be called in the same way.
-    Else any trial would fail, and the row would say nothing."""
+class SignatureCheckingPatch(pytest.MonkeyPatch):
+    """A `MonkeyPatch` that rejects a replacement function with an incompatible signature.
+
+    Such a replacement would make every trial fail, so the row would prove nothing.
+    """
 
     def setattr(self, target: Any, name: Any, value: Any = ..., raising: bool = True) -> None:
-        if isfunction(whole := getattr(target, str(name), None)) and isfunction(value):
-            called = signature(whole).parameters.values()
-            needed = [one for one in called if one.default is one.empty]
-            by_place = [one.name for one in needed if one.kind is one.POSITIONAL_OR_KEYWORD]
-            by_name = {one.name: None for one in needed if one.kind is one.KEYWORD_ONLY}
+        if isfunction(original := getattr(target, str(name), None)) and isfunction(value):
+            parameters = signature(original).parameters.values()
+            required = [p for p in parameters if p.default is p.empty]
+            positional = [p.name for p in required if p.kind is p.POSITIONAL_OR_KEYWORD]
+            keywords = {p.name: None for p in required if p.kind is p.KEYWORD_ONLY}
             try:
-                signature(value).bind(*by_place, **by_name)
+                signature(value).bind(*positional, **keywords)
             except TypeError as error:
-                raise LookupError(f"{whole.__qualname__} is called in another way now") from error
+                raise LookupError(
+                    f"the signature of {original.__qualname__} has changed"
+                ) from error
         super().setattr(target, name, value, raising)
 
 
-def _broken(breaks: consensus.Break, trial: Trial) -> BaseException | None:
-    with Breaking.context() as patch:
+def _run_mutated(breaks: consensus.Break, trial: Trial) -> BaseException | None:
+    with SignatureCheckingPatch.context() as patch:
         breaks(patch)
-        return _fails(trial)
+        return _run_trial(trial)
 
 
-def _fails(trial: Trial) -> BaseException | None:
+def _run_trial(trial: Trial) -> BaseException | None:
     try:
         trial.run()
     except FAILURES as error:
@@ -124,37 +138,37 @@ def _fails(trial: Trial) -> BaseException | None:
     return None
 
 
-# The canaries
+# Canaries
 
 
-def wrong_canary() -> Line:
-    """Commit = last index at append: every run must fail."""
+def faulty_canary() -> RowResult:
+    """Commit each entry as soon as it is appended. Every run must fail."""
     guard = next(guard for guard in consensus.TABLE if guard.id == "canary")
     caught: Counter[str] = Counter()
-    for trial in _some(chaos(guard)(), CANARY_SEEDS):
-        error = _broken(guard.breaks, trial)
-        caught[told_by(error)[0] if error is not None else "nothing"] += 1
-    good = "nothing" not in caught
-    named = ", ".join(f"{name} ({times})" for name, times in sorted(caught.items()))
-    return Line(
+    for trial in _take(chaos(guard)(), CANARY_SEEDS):
+        error = _run_mutated(guard.breaks, trial)
+        caught[violated_invariants(error)[0] if error is not None else "nothing"] += 1
+    ok = "nothing" not in caught
+    summary = ", ".join(f"{name} ({count})" for name, count in sorted(caught.items()))
+    return RowResult(
         "canary", "entries commit as soon as they are appended; every run must fail", CANARY_SEEDS,
-        f"{'all runs' if good else 'NOT all runs'} caught by {named}", good,
+        f"{'all runs' if ok else 'NOT all runs'} caught by {summary}", ok,
     )  # fmt: skip
 
 
-def harmless_canary() -> Line:
-    """The same code under other names: no run may fail."""
+def harmless_canary() -> RowResult:
+    """Replace a function with a copy that has other variable names. No run may fail."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in consensus.TABLE}
     runs, failed = 0, []
     for guard in kinds.values():
-        for trial in _some(chaos(guard)(), 2):
+        for trial in _take(chaos(guard)(), 2):
             runs += 1
-            error = _broken(rename_a_local, trial)
+            error = _run_mutated(rename_a_local, trial)
             failed += [f"{trial.name}: {error}"] if error is not None else []
-    told = f"failed: {failed[0]}" if failed else "no run failed, as expected"
-    return Line(
+    verdict = f"failed: {failed[0]}" if failed else "no run failed, as expected"
+    return RowResult(
         "canary", "a local variable is renamed; no run may fail", runs,
-        f"{told}; caught by nothing" if not failed else told, not failed,
+        f"{verdict}; caught by nothing" if not failed else verdict, not failed,
     )  # fmt: skip
 
 
@@ -170,14 +184,14 @@ def rename_a_local(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leader, "append", append)
 
 
-def _some(trials: Iterator[Trial], count: int) -> Iterator[Trial]:
+def _take(trials: Iterator[Trial], count: int) -> Iterator[Trial]:
     for _, trial in zip(range(count), trials, strict=False):
         yield trial
 
 
-# The table
+# Report
 
-HEAD = """# Scorecard
+HEADER = """# Scorecard
 
 The scorecard is a mutation test that measures whether the tests would detect a bug. It patches out
 each safeguard in the code, one at a time, and records which check catches the mutation.
@@ -211,41 +225,45 @@ The K rows are safeguards of this implementation that were not on the original l
 
 
 def main() -> int:
-    arguments = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    arguments.add_argument("--only", nargs="*", default=None, metavar="ID", help="run only these")
-    arguments.add_argument("--write", type=Path, default=None, metavar="FILE")
-    arguments.add_argument(
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser.add_argument("--only", nargs="*", default=None, metavar="ID", help="run only these")
+    parser.add_argument("--write", type=Path, default=None, metavar="FILE")
+    parser.add_argument(
         "--minutes", type=float, default=25.0, help="start no new row after this many minutes"
     )
-    chosen = arguments.parse_args()
+    args = parser.parse_args()
     logging.disable(logging.CRITICAL)
-    began, lines = time.monotonic(), []
+    started, results = time.monotonic(), []
 
-    def tell(line: Line) -> None:
-        lines.append(line)
-        print(f"{time.monotonic() - began:6.1f} s {line}", flush=True)
+    def report(result: RowResult) -> None:
+        results.append(result)
+        print(f"{time.monotonic() - started:6.1f} s {result}", flush=True)
 
-    if chosen.only is None:
-        tell(wrong_canary())
-        tell(harmless_canary())
+    if args.only is None:
+        report(faulty_canary())
+        report(harmless_canary())
     table = {row.id: row for row in rows()}
-    for id_ in sorted({*LISTED, *table}) if chosen.only is None else chosen.only:
-        if id_ in NOT_THERE:
-            tell(Line(id_, NOT_THERE[id_], 0, "not tried: the safeguard does not exist", True))
+    for id_ in sorted({*LISTED, *table}) if args.only is None else args.only:
+        if id_ in NOT_IMPLEMENTED:
+            report(
+                RowResult(
+                    id_, NOT_IMPLEMENTED[id_], 0, "not tried: the safeguard does not exist", True
+                )
+            )
         elif id_ not in table:
-            tell(Line(id_, "", 0, "not tried", False))
-        elif time.monotonic() - began > chosen.minutes * 60:
-            tell(Line(id_, table[id_].what, 0, "not tried: out of time", False))
+            report(RowResult(id_, "", 0, "not tried", False))
+        elif time.monotonic() - started > args.minutes * 60:
+            report(RowResult(id_, table[id_].what, 0, "not tried: out of time", False))
         else:
-            tell(run_row(id_))
-    for line in lines:
-        if not line.good:
-            print(f"FAILED: {line}")
-    if chosen.write is not None:
-        chosen.write.write_text(HEAD + "".join(f"{line}\n" for line in lines))
-    if any(not line.good and not line.verdict.startswith("not tried") for line in lines):
+            report(run_row(id_))
+    for result in results:
+        if not result.ok:
+            print(f"FAILED: {result}")
+    if args.write is not None:
+        args.write.write_text(HEADER + "".join(f"{result}\n" for result in results))
+    if any(not result.ok and not result.verdict.startswith("not tried") for result in results):
         return 1
-    return 0 if all(line.good for line in lines) else 2
+    return 0 if all(result.ok for result in results) else 2
 
 
 if __name__ == "__main__":

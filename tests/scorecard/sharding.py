@@ -30,7 +30,7 @@ from tests.support import migration_model
 Patch = pytest.MonkeyPatch
 
 
-def sessions_stay_behind(patch: Patch) -> None:
+def omit_sessions(patch: Patch) -> None:
     pull = chunks.pull
 
     def broken(*args: Any) -> chunks.PullResult:
@@ -43,26 +43,26 @@ def sessions_stay_behind(patch: Patch) -> None:
     patch.setattr(chunks, "pull", broken)
 
 
-def _chunks(patch: Patch, changed: Callable[[Any, Any, Any], Any]) -> None:
-    chunk = StoreMachine._stage_chunk
+def _rewrite_chunks(patch: Patch, rewrite: Callable[[Any, Any, Any], Any]) -> None:
+    stage_chunk = StoreMachine._stage_chunk
 
     def broken(self: StoreMachine, held: Any, command: Chunk, rows: Any) -> Answer:
-        return chunk(self, held, changed(held, command, rows), rows)
+        return stage_chunk(self, held, rewrite(held, command, rows), rows)
 
     patch.setattr(StoreMachine, "_stage_chunk", broken)
 
 
-def old_numbers(held: Any, command: Chunk, rows: Any) -> Chunk:
+def accept_old_config(held: Any, command: Chunk, rows: Any) -> Chunk:
     return command._replace(number=max(command.number, held.record.number))
 
 
-def any_copy_and_cursor(held: Any, command: Chunk, rows: Any) -> Chunk:
+def accept_any_transfer_and_cursor(held: Any, command: Chunk, rows: Any) -> Chunk:
     record = held.record
     transfer_id = command.transfer_id if record.transfer_id == NO_TRANSFER else record.transfer_id
     return command._replace(transfer_id=transfer_id, cursor=record.cursor)
 
 
-def repeated_overwrites(held: Any, command: Chunk, rows: Any) -> Chunk:
+def duplicate_overwrites(held: Any, command: Chunk, rows: Any) -> Chunk:
     record = held.record
     if record.phase is Phase.SERVING and record.taken_in == record.number == command.number:
         for key, row in command.rows:
@@ -71,8 +71,8 @@ def repeated_overwrites(held: Any, command: Chunk, rows: Any) -> Chunk:
     return command
 
 
-def copy_before_the_freeze(patch: Patch) -> None:
-    """What changed in the end is not copied: the last change rows are left out."""
+def omit_final_changes(patch: Patch) -> None:
+    """The transfer omits the last change rows, so the final writes before the freeze are lost."""
     pull = chunks.pull
 
     def broken(
@@ -86,7 +86,7 @@ def copy_before_the_freeze(patch: Patch) -> None:
     patch.setattr(chunks, "pull", broken)
 
 
-def _writes_pass_in(patch: Patch, *phases: Phase) -> None:
+def _accept_writes_in(patch: Patch, *phases: Phase) -> None:
     mutate = StoreMachine._mutate
 
     def broken(self: StoreMachine, command: Any, rows: Any) -> Answer:
@@ -100,7 +100,7 @@ def _writes_pass_in(patch: Patch, *phases: Phase) -> None:
     patch.setattr(StoreMachine, "_mutate", broken)
 
 
-def drop_without_asking(patch: Patch) -> None:
+def drop_before_takeover(patch: Patch) -> None:
     async def broken(self: Peers, gid: Any, shard: Any, number: int) -> TakeoverReply:
         return TakeoverReply(True, number)
 
@@ -124,18 +124,18 @@ def skip_a_configuration(patch: Patch) -> None:
     patch.setattr(StoreMachine, "_configure", broken)
 
 
-def an_order_of_its_own(patch: Patch) -> None:
-    """What iterating a set comes to: another order on every replica."""
-    chance = Random(1)
+def random_iteration_order(patch: Patch) -> None:
+    """Imitate iteration over a set, whose order differs on every replica."""
+    rng = Random(1)
 
     def unsorted(items: Any) -> list[Any]:
-        found = list(items)
-        return chance.sample(found, len(found))
+        values = list(items)
+        return rng.sample(values, len(values))
 
     patch.setattr(shardctrler.rebalance, "sorted", unsorted, raising=False)
 
 
-def hold_requests(patch: Patch) -> None:
+def reject_pulls_while_pulling(patch: Patch) -> None:
     pull = StoreMachine.pull
 
     def broken(self: StoreMachine, *args: Any, **limits: Any) -> Any:
@@ -145,21 +145,21 @@ def hold_requests(patch: Patch) -> None:
     patch.setattr(StoreMachine, "pull", broken)
 
 
-def change_rows_for_ever(patch: Patch) -> None:
-    """No bound, so a copy of a shard that is written fast never begins again, nor ends."""
+def unbounded_change_rows(patch: Patch) -> None:
+    """Without a limit, the transfer of a shard under heavy writes neither restarts nor finishes."""
     patch.setattr(migration_model, "CHANGES_MAX", 10**9)
     patch.setattr(transitions, "freeze", lambda record, step: transitions.TRANSFER_MISMATCH)
 
 
-def staging_kept_by_a_restart(patch: Patch) -> None:
+def restart_keeps_staged_rows(patch: Patch) -> None:
     migration.a_restart_into_the_same_generation(patch)
 
 
-def a_source_that_serves_what_is_frozen(patch: Patch) -> None:
+def serve_frozen_shard(patch: Patch) -> None:
     migration.writes_after_the_freeze(patch)
 
 
-def a_new_number_for_a_repetition(patch: Patch) -> None:
+def retry_with_new_seq(patch: Patch) -> None:
     wire = Pending.to_wire
 
     def broken(pending: Pending) -> object:
@@ -171,33 +171,33 @@ def a_new_number_for_a_repetition(patch: Patch) -> None:
     patch.setattr(Pending, "to_wire", broken)
 
 
-def ignore_what_is_expected(patch: Patch) -> None:
-    decide = ControllerMachine._apply_change
+def ignore_expected_config(patch: Patch) -> None:
+    apply_change = ControllerMachine._apply_change
     patch.setattr(
         ControllerMachine,
         "_apply_change",
-        lambda s, r, rows: decide(s, r._replace(expect=None), rows),
+        lambda s, r, rows: apply_change(s, r._replace(expect=None), rows),
     )
 
 
-def versions_by(patch: Patch, figure: Callable[[StoreMachine], int]) -> None:
+def append_to_values(patch: Patch, suffix: Callable[[StoreMachine], int]) -> None:
     write = execution.write
 
     def broken(
         self: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, *rest: Any
     ) -> Answer:
-        return write(self, held, op, key, value and value + b"%d" % figure(self), *rest)
+        return write(self, held, op, key, value and value + b"%d" % suffix(self), *rest)
 
     patch.setattr(execution, "write", broken)
 
 
-def ticking() -> Callable[[StoreMachine], int]:
-    """A clock: no two looks at it are alike."""
-    looks = iter(range(10**9))
-    return lambda machine: next(looks)
+def fake_clock() -> Callable[[StoreMachine], int]:
+    """Return a clock that gives a different value on every read."""
+    readings = iter(range(10**9))
+    return lambda machine: next(readings)
 
 
-def the_floor_falls(patch: Patch) -> None:
+def floor_can_decrease(patch: Patch) -> None:
     raise_floor = _Session.raise_floor
 
     def broken(self: Any, floor: int) -> None:
@@ -207,7 +207,7 @@ def the_floor_falls(patch: Patch) -> None:
     patch.setattr(_Session, "raise_floor", broken)
 
 
-def forget_refusals(patch: Patch) -> None:
+def forget_rejections(patch: Patch) -> None:
     record = SessionTable.record
 
     def broken(self: SessionTable, rows: Any, s: int, q: int, f: int, d: Any, a: Any) -> None:
@@ -217,11 +217,11 @@ def forget_refusals(patch: Patch) -> None:
     patch.setattr(SessionTable, "record", broken)
 
 
-def read_below_the_entry(patch: Patch) -> None:
+def reads_bypass_overlay(patch: Patch) -> None:
     patch.setattr(LazyOverlay, "get", lambda self, key: self._base.get(key))
 
 
-def versions_begin_again(patch: Patch) -> None:
+def reuse_deleted_versions(patch: Patch) -> None:
     write = execution.write
 
     def broken(self: StoreMachine, held: Any, *rest: Any) -> Answer:
@@ -231,23 +231,23 @@ def versions_begin_again(patch: Patch) -> None:
     patch.setattr(execution, "write", broken)
 
 
-def batches_write_by_write(patch: Patch) -> None:
-    """The clerk sends each operation of a batch alone: every one of them is right by itself."""
+def split_batches(patch: Patch) -> None:
+    """The clerk sends each operation of a batch separately. Each is correct in isolation."""
 
-    async def broken(self: Clerk, operations: Any, **how: Any) -> list[Any]:
-        done: list[Any] = []
-        for at, one in enumerate(operations):
+    async def broken(self: Clerk, operations: Any, **options: Any) -> list[Any]:
+        results: list[Any] = []
+        for index, operation in enumerate(operations):
             try:
-                done.append(await _alone(self, one, how["timeout"]))
+                results.append(await _send_single(self, operation, options["timeout"]))
             except VersionMismatch as error:
-                error.operation = at
+                error.operation = index
                 raise
-        return done
+        return results
 
     patch.setattr(Clerk, "batch", broken)
 
 
-async def _alone(clerk: Clerk, operation: Any, timeout: float) -> Any:
+async def _send_single(clerk: Clerk, operation: Any, timeout: float) -> Any:
     match operation:
         case Put(key, value, if_version):
             return await clerk.put(key, value, if_version=if_version, timeout=timeout)
@@ -258,76 +258,81 @@ async def _alone(clerk: Clerk, operation: Any, timeout: float) -> Any:
             return 0
 
 
-ONCE = ("C1", "C3", "C5")
-COPY = ("S3", "S4")
+EXACTLY_ONCE = ("C1", "C3", "C5")
+TRANSFER = ("S3", "S4")
 
 
 def rows() -> list[Row]:
-    case = ("test",)
+    by_test = ("test",)
     return [
-        Row("F01", "sessions do not migrate with their shard", sessions_stay_behind, COPY, model()),
+        Row("F01", "sessions do not migrate with their shard", omit_sessions, TRANSFER, model()),
         Row("F03", "a chunk from an older configuration is accepted",
-            lambda p: _chunks(p, old_numbers), (*COPY, "S7", "L4", "test"),
+            lambda p: _rewrite_chunks(p, accept_old_config), (*TRANSFER, "S7", "L4", "test"),
             first_of(model(20), tests(
                 "tests/shardkv/group/statemachine/test_shard_moves.py::"
                 "test_late_steps_do_not_affect_a_shard_that_moved_back"))),
-        Row("F04", "a duplicate chunk overwrites data", lambda p: _chunks(p, repeated_overwrites),
-            (*ONCE, "S7", "S3", "R6"), model()),
+        Row("F04", "a duplicate chunk overwrites data",
+            lambda p: _rewrite_chunks(p, duplicate_overwrites),
+            (*EXACTLY_ONCE, "S7", "S3", "R6"), model()),
         Row("F05", "the freeze is not persisted", migration.a_freeze_in_memory,
             ("S1", "S3", "R13"), model()),
-        Row("F06", "the last rows are transferred before the freeze", copy_before_the_freeze,
-            (*COPY, "C1"), model()),
+        Row("F06", "the last rows are transferred before the freeze", omit_final_changes,
+            (*TRANSFER, "C1"), model()),
         Row("F08", "a shard is served before it is installed",
-            lambda p: _writes_pass_in(p, Phase.ARRIVING), ("S1", "S9"), model()),
+            lambda p: _accept_writes_in(p, Phase.ARRIVING), ("S1", "S9"), model()),
         Row("F09", "shard ownership is not checked on apply",
-            lambda p: _writes_pass_in(p, Phase.LEAVING, Phase.PARKED), ("S9",), model()),
+            lambda p: _accept_writes_in(p, Phase.LEAVING, Phase.PARKED), ("S9",), model()),
         Row("F10", "a shard is deleted before its new owner has it",
-            drop_without_asking, ("S8",), cluster("changes", "loss")),
+            drop_before_takeover, ("S8",), cluster("changes", "loss")),
         Row("F13", "a group skips from configuration n to n + 2",
             skip_a_configuration, ("S5", "S2"), model()),
-        Row("F18", "shard placement depends on set iteration order", an_order_of_its_own, case,
-            tests("tests/shardctrler/test_rebalance.py::"
+        Row("F18", "shard placement depends on set iteration order", random_iteration_order,
+            by_test, tests("tests/shardctrler/test_rebalance.py::"
                   "test_the_order_of_the_groups_changes_nothing")),
         Row("F21", "a group serves no pulls until its own pulls finish",
-            hold_requests, ("L4", "L12"), model(200)),
+            reject_pulls_while_pulling, ("L4", "L12"), model(200)),
         Row("F27", "a retry gets a new sequence number",
-            a_new_number_for_a_repetition, ("C3", "C4"), cluster("loss", "crash", "clients")),
+            retry_with_new_seq, ("C3", "C4"), cluster("loss", "crash", "clients")),
         Row("G07", "apply uses a process-specific hash",
-            lambda p: versions_by(p, id), ("R6", *COPY, "C1"), model()),
-        Row("G08", "apply reads a clock", lambda p: versions_by(p, ticking()),
-            ("R6", *COPY, "C1"), model()),
+            lambda p: append_to_values(p, id), ("R6", *TRANSFER, "C1"), model()),
+        Row("G08", "apply reads a clock", lambda p: append_to_values(p, fake_clock()),
+            ("R6", *TRANSFER, "C1"), model()),
         Row("H01", "a delete during a migration gets no change row",
-            migration.no_change_row_for_a_delete, (*COPY, "C1"), model()),
+            migration.no_change_row_for_a_delete, (*TRANSFER, "C1"), model()),
         Row("H01b", "a session update gets no change row", migration.no_change_row_for_a_session,
-            (*COPY, "C1"), model()),
+            (*TRANSFER, "C1"), model()),
         Row("H01c", "only the first change of a row gets a change row",
-            migration.noted_once_for_ever, (*COPY, "C1"), model()),
+            migration.noted_once_for_ever, (*TRANSFER, "C1"), model()),
         Row("H02b", "a chunk is accepted for any transfer",
-            migration.a_chunk_of_any_copy, (*COPY, "L4"), model()),
+            migration.a_chunk_of_any_copy, (*TRANSFER, "L4"), model()),
         Row("H13", "a transfer's end is reported before the freeze",
-            migration.an_install_before_the_freeze, ("S1", *COPY), model()),
+            migration.an_install_before_the_freeze, ("S1", *TRANSFER), model()),
         Row("H14", "an install does not check the transfer's end cursor",
-            migration.an_install_at_any_cursor, COPY, model()),
+            migration.an_install_at_any_cursor, TRANSFER, model()),
         Row("H15", "a restarted transfer keeps the previously staged rows",
-            staging_kept_by_a_restart, (*COPY, "S12", "silent"), model()),
-        Row("H16", "a frozen shard is served", a_source_that_serves_what_is_frozen, ("S9", "S1"),
+            restart_keeps_staged_rows, (*TRANSFER, "S12", "silent"), model()),
+        Row("H16", "a frozen shard is served", serve_frozen_shard, ("S9", "S1"),
             model()),
-        Row("H17", "change rows are unbounded and never force a freeze", change_rows_for_ever,
+        Row("H17", "change rows are unbounded and never force a freeze", unbounded_change_rows,
             ("L4",), model()),
         Row("H02", "a chunk is accepted for any transfer and cursor",
-            lambda p: _chunks(p, any_copy_and_cursor), (*COPY, "L4"), model()),
+            lambda p: _rewrite_chunks(p, accept_any_transfer_and_cursor), (*TRANSFER, "L4"),
+            model()),
         Row("H03", "a shard generation is reused",
             lambda p: p.setattr(transitions, "Generation", lambda index: 1),
             ("S3", "S4", "S8", "S12", "R13", "silent"), model()),
-        Row("H06", "a session's floor can decrease", the_floor_falls, (*ONCE, "silent"), model()),
-        Row("H06b", "a rejection is not recorded in the session", forget_refusals, ONCE, model()),
-        Row("H07", "a command does not see earlier writes in its entry", read_below_the_entry,
-            (*ONCE, *COPY, "silent"), model()),
-        Row("H08", "versions restart after a delete", versions_begin_again, ONCE, model()),
+        Row("H06", "a session's floor can decrease", floor_can_decrease, (*EXACTLY_ONCE, "silent"),
+            model()),
+        Row("H06b", "a rejection is not recorded in the session", forget_rejections, EXACTLY_ONCE,
+            model()),
+        Row("H07", "a command does not see earlier writes in its entry", reads_bypass_overlay,
+            (*EXACTLY_ONCE, *TRANSFER, "silent"), model()),
+        Row("H08", "versions restart after a delete", reuse_deleted_versions, EXACTLY_ONCE,
+            model()),
         Row("K09", "a rejected batch keeps its earlier writes", migration_model.half_a_batch,
             ("C10",), cluster("loss", "changes")),
         Row("K10", "a batch is sent as individual writes",
-            batches_write_by_write, ("C10", "C2", "C4"), cluster("loss", "changes")),
+            split_batches, ("C10", "C2", "C4"), cluster("loss", "changes")),
         Row("K11", "the recorded results of batches do not migrate",
-            migration.no_change_row_for_the_versions_of_batches, (*COPY, "silent"), model()),
+            migration.no_change_row_for_the_versions_of_batches, (*TRANSFER, "silent"), model()),
     ]  # fmt: skip

@@ -31,7 +31,7 @@ from tests.scorecard import (
 )
 from tests.scorecard.trials import Row, chaos, scripted
 
-NOT_THERE: dict[str, str] = {}
+NOT_IMPLEMENTED: dict[str, str] = {}
 """Safeguards of components that do not exist, with the reason for each."""
 
 _IDS = (
@@ -70,7 +70,7 @@ def _consensus() -> list[Row]:
 
 def rows() -> list[Row]:
     """Return all rows, sorted by ID."""
-    every = (
+    all_rows = (
         *_consensus(),
         *sharding.rows(),
         *change_tracking.rows(),
@@ -99,4 +99,4 @@ def rows() -> list[Row]:
         *write_consistency.rows(),
         *internal_rows.rows(),
     )
-    return sorted(every, key=lambda row: row.id)
+    return sorted(all_rows, key=lambda row: row.id)

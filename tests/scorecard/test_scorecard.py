@@ -19,15 +19,15 @@ import pytest
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import run
 from tests.scorecard.edits import Edit
-from tests.scorecard.table import LISTED, NOT_THERE, rows
-from tests.scorecard.trials import Row, TestFailed, Trial, told_by
+from tests.scorecard.table import LISTED, NOT_IMPLEMENTED, rows
+from tests.scorecard.trials import Row, TestFailed, Trial, violated_invariants
 
 TABLE = {row.id: row for row in rows()}
 
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
-    """Broken replicas have much to say."""
+    """Suppress logging, because mutated replicas log many errors."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
@@ -36,9 +36,9 @@ def quiet() -> Iterator[None]:
 def test_every_listed_safeguard_has_one_row_or_a_reason() -> None:
     ids = [row.id for row in rows()]
 
-    assert len(ids) == len(set(ids)), "two rows of one id"
-    assert set(LISTED) <= {*ids, *NOT_THERE}
-    assert not set(ids) & set(NOT_THERE), "it is there, and says that it is not"
+    assert len(ids) == len(set(ids)), "two rows have the same ID"
+    assert set(LISTED) <= {*ids, *NOT_IMPLEMENTED}
+    assert not set(ids) & set(NOT_IMPLEMENTED), "a row is listed as not implemented"
 
 
 def test_every_mutation_still_matches_the_source() -> None:
@@ -79,10 +79,10 @@ def test_no_mutation_uses_an_undefined_name():
 
 def test_published_table_lists_every_row_as_caught() -> None:
     page = Path(__file__).with_name("README.md").read_text()
-    told = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
+    published = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
 
     for row in rows():
-        assert "caught by" in told.get(row.id, "no row"), f"{row.id}: run `make scorecard`"
+        assert "caught by" in published.get(row.id, "no row"), f"{row.id}: run `make scorecard`"
 
 
 @pytest.mark.release
@@ -102,9 +102,9 @@ def test_make_test_runs_every_named_test_that_catches_a_mutation() -> None:
 def test_faulty_canary_is_caught_in_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "CANARY_SEEDS", 2)
 
-    line = run.wrong_canary()
+    result = run.faulty_canary()
 
-    assert line.good, line
+    assert result.ok, result
 
 
 @pytest.mark.release
@@ -112,27 +112,27 @@ def test_harmless_canary_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     guards = [guard for guard in consensus.TABLE if guard.id in ("canary", "C08")]
     monkeypatch.setattr(consensus, "TABLE", tuple(guards))
 
-    line = run.harmless_canary()
+    result = run.harmless_canary()
 
-    assert line.good and line.tries == 4, line
+    assert result.ok and result.trial_count == 4, result
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("id_", ["A01", "B13", "C18", "G14", "H08"])
 def test_a_row_is_caught(id_: str) -> None:
-    """Seeds of a group, a script of a group, two scenarios, and the model of hand-overs."""
-    line = run.judge(TABLE[id_])
+    """Cover group seeds, a group script, two scripted scenarios and the migration model."""
+    result = run.evaluate(TABLE[id_])
 
-    assert line.good, line
-    assert " caught by " in str(line)
+    assert result.ok, result
+    assert " caught by " in str(result)
 
 
 def test_undetected_mutation_is_reported_as_not_caught() -> None:
     row = Row("X01", "nothing at all", lambda patch: None, ("R1",), TABLE["B13"].trials)
 
-    line = run.judge(row)
+    result = run.evaluate(row)
 
-    assert (line.verdict, line.good) == ("not caught", False)
+    assert (result.verdict, result.ok) == ("not caught", False)
 
 
 def test_trial_that_fails_without_the_mutation_does_not_count() -> None:
@@ -141,9 +141,9 @@ def test_trial_that_fails_without_the_mutation_does_not_count() -> None:
 
     row = Row("X02", "a bad trial", lambda patch: None, ("R1",), lambda: iter([Trial("t", fail)]))
 
-    line = run.judge(row)
+    result = run.evaluate(row)
 
-    assert not line.good and "fails without it too" in line.verdict
+    assert not result.ok and "also fails unmutated" in result.verdict
 
 
 def test_catch_by_an_unexpected_invariant_is_reported() -> None:
@@ -158,29 +158,29 @@ def test_catch_by_an_unexpected_invariant_is_reported() -> None:
         lambda: iter([Trial("t", fail_when_broken)]),
     )  # fmt: skip
 
-    line = run.judge(row)
+    result = run.evaluate(row)
 
-    assert not line.good and line.verdict.startswith("not caught as expected: R3")
+    assert not result.ok and result.verdict.startswith("not caught as expected: R3")
 
 
 def test_the_names_of_invariants_are_read_from_errors() -> None:
-    assert told_by(AssertionError("S3, S4: two")) == ("S3", "S4")
-    assert told_by(AssertionError("silent: n1")) == ("silent",)
-    assert told_by(TestFailed("a::b")) == ("test",)
-    assert told_by(AssertionError(("S5", 3))) == ("S5",)
+    assert violated_invariants(AssertionError("S3, S4: two")) == ("S3", "S4")
+    assert violated_invariants(AssertionError("silent: n1")) == ("silent",)
+    assert violated_invariants(TestFailed("a::b")) == ("test",)
+    assert violated_invariants(AssertionError(("S5", 3))) == ("S5",)
 
 
 def test_a_row_that_could_not_be_tried_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def spoiled(row: Row) -> run.Line:
-        raise RuntimeError("what an earlier row left behind")
+    def raise_error(row: Row) -> run.RowResult:
+        raise RuntimeError("state leaked by an earlier row")
 
-    monkeypatch.setattr(run, "judge", spoiled)
+    monkeypatch.setattr(run, "evaluate", raise_error)
     monkeypatch.setattr("sys.argv", ["run", "--only", "B13", "X99"])
 
     assert run.main() == 2
 
     *_, broken, unknown = capsys.readouterr().out.splitlines()
-    assert broken.startswith("FAILED: | B13 |") and "left behind" in broken
+    assert broken.startswith("FAILED: | B13 |") and "state leaked" in broken
     assert unknown.startswith("FAILED: | X99 |")

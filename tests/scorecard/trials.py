@@ -14,15 +14,15 @@ import pytest
 
 from labrpc.sim.loop import SimulationError, Unhandled
 from simulator.scenario import RunFailed, ScenarioConfig, broken_invariant
-from simulator.scenario import play as play_cluster
+from simulator.scenario import play as run_cluster
 from tests.raft import test_safeguards as consensus
 from tests.support import migration_model
 from tests.support.chaos import live
 
 FAILURES = (AssertionError, SimulationError, LookupError, ArithmeticError, ValueError, TypeError)
-"""What a trial that catches something raises; anything else is a mistake of the scorecard's."""
-NAMELESS = "H1"
-"""The invariant of an error that names none: no replica stops, and no task dies, unasked."""
+"""Exceptions that mean a trial detected something. Any other is a bug in the scorecard."""
+DEFAULT_INVARIANT = "H1"
+"""The invariant for an error that names none: no replica stops and no task dies unexpectedly."""
 
 
 @dataclass(frozen=True)
@@ -33,12 +33,12 @@ class Trial:
 
 @dataclass(frozen=True)
 class Row:
-    """A safeguard.
+    """A safeguard, the mutation that removes it, and the trials that must detect the mutation.
 
     Args:
-        breaks: Takes it away, from outside.
-        caught_by: The invariants that may be the first to be broken; "test" for a named test.
-        trials: Run one after the other until one fails.
+        breaks: Removes the safeguard by patching the code.
+        caught_by: The invariants that may be violated first, or "test" for a named test.
+        trials: Yields the trials, which run in order until one fails.
     """
 
     id: str
@@ -54,46 +54,46 @@ class TestFailed(AssertionError):
     __test__ = False
 
 
-def told_by(error: BaseException) -> tuple[str, ...]:
-    """The names of the invariants that a trial's error is about."""
+def violated_invariants(error: BaseException) -> tuple[str, ...]:
+    """Return the IDs of the invariants that a trial's error reports as violated."""
     if isinstance(error, TestFailed):
         return ("test",)
     if isinstance(error, RunFailed):
         return (error.invariant,)
-    if isinstance(error, Unhandled) and (known := broken_invariant(error)) != NAMELESS:
-        return (known,)
+    if isinstance(error, Unhandled) and (invariant := broken_invariant(error)) != DEFAULT_INVARIANT:
+        return (invariant,)
     first = error.args[0] if error.args else ""
     if isinstance(first, tuple):  # the migration model: ("S3, S4", shard)
         first = first[0]
     if first == "the hand-overs do not end":
         return ("L4",)
-    # pytest, which may have rewritten the assertion, shows a tuple as text and goes on below it.
-    begins = str(first).partition(":")[0].split("\n")[0]
-    words = "".join(" " if letter in ",()'\"" else letter for letter in begins).split()
-    names = tuple(word for word in words if _is_a_name(word))
-    return names or (_by_place(error),)
+    # If pytest rewrote the assertion, the message is the tuple as text, followed by more lines.
+    prefix = str(first).partition(":")[0].split("\n")[0]
+    words = "".join(" " if char in ",()'\"" else char for char in prefix).split()
+    names = tuple(word for word in words if _is_invariant_id(word))
+    return names or (_invariant_by_location(error),)
 
 
-def _by_place(error: BaseException) -> str:
-    """Of an assertion without words: what it is about follows from where it stands."""
+def _invariant_by_location(error: BaseException) -> str:
+    """Infer the invariant of an assertion without a message from where it was raised."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
     if trace is None:
-        return NAMELESS
+        return DEFAULT_INVARIANT
     code = trace.tb_frame.f_code
     if "/tests/" not in code.co_filename:
         return "silent"
-    return {"restart": "R13", "check_end": "C1"}.get(code.co_name, NAMELESS)
+    return {"restart": "R13", "check_end": "C1"}.get(code.co_name, DEFAULT_INVARIANT)
 
 
-def _is_a_name(word: str) -> bool:
+def _is_invariant_id(word: str) -> bool:
     letter, number = word[:1], word[1:]
     return word in ("silent", "start", "lost") or (letter in "RSCLBHXK" and number.isdigit())
 
 
 def chaos(guard: consensus.Safeguard) -> Callable[[], Iterator[Trial]]:
-    """Seeds of one group under faults: from the first, whatever seed is known to find it."""
+    """Return trials of one group under faults, starting at seed 0 and not at the known seed."""
 
     def trials() -> Iterator[Trial]:
         for seed in range(guard.first + guard.seeds):
@@ -112,7 +112,7 @@ def scripted(script: consensus.Script) -> Callable[[], Iterator[Trial]]:
 
 
 def model(seeds: int = 40) -> Callable[[], Iterator[Trial]]:
-    """Seeds of the pure model of groups that hand shards over."""
+    """Return trials of the pure model of shard migration, one per seed."""
 
     def trials() -> Iterator[Trial]:
         for seed in range(seeds):
@@ -125,20 +125,20 @@ def model(seeds: int = 40) -> Callable[[], Iterator[Trial]]:
 
 
 def cluster(*faults: str, seeds: int = 10, seconds: float = 6.0) -> Callable[[], Iterator[Trial]]:
-    """Seeds of the whole product, simulated."""
+    """Return trials that simulate a whole cluster, one per seed."""
 
     def trials() -> Iterator[Trial]:
         for seed in range(seeds):
             config = ScenarioConfig(seconds=seconds, faults=faults or None)
             yield Trial(
-                f"cluster, seed {seed}", lambda s=seed, c=config: _quietly(play_cluster, s, c)
+                f"cluster, seed {seed}", lambda s=seed, c=config: _quietly(run_cluster, s, c)
             )
 
     return trials
 
 
 def tests(*names: str) -> Callable[[], Iterator[Trial]]:
-    """Named tests, by pytest's id."""
+    """Return one trial for each pytest node ID."""
 
     def trials() -> Iterator[Trial]:
         for name in names:
@@ -147,22 +147,22 @@ def tests(*names: str) -> Callable[[], Iterator[Trial]]:
     return trials
 
 
-def first_of(*kinds: Callable[[], Iterator[Trial]]) -> Callable[[], Iterator[Trial]]:
+def first_of(*sources: Callable[[], Iterator[Trial]]) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        for kind in kinds:
-            yield from kind()
+        for source in sources:
+            yield from source()
 
     return trials
 
 
 def _quietly(action: Callable[..., object], *args: object) -> None:
-    """Play; what a broken node would print is of no interest."""
+    """Run the action and discard what mutated nodes print to standard error."""
     with contextlib.redirect_stderr(io.StringIO()):
         action(*args)
 
 
-class _Failures:
-    """Counts what pytest ran, and tells of the first that failed."""
+class _FailureRecorder:
+    """A pytest plugin that counts the tests that ran and records the first failure."""
 
     def __init__(self) -> None:
         self.ran = 0
@@ -176,7 +176,7 @@ class _Failures:
 
 
 def _run_test(name: str) -> None:
-    failures = _Failures()
+    failures = _FailureRecorder()
     state, out = random.getstate(), io.StringIO()
     options: Sequence[str] = ("-q", "-x", "-m", "", "-p", "no:cacheprovider", "-p", "no:xdist")
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(out):

@@ -29,7 +29,7 @@ from shardkv.routing import SlotRouting
 from shardkv.types import ABSENT, Answer, Row
 from simulator.cluster import SimCluster
 from simulator.observer import Observer
-from tests.scorecard.sharding import a_new_number_for_a_repetition
+from tests.scorecard.sharding import retry_with_new_seq
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.slow
@@ -270,7 +270,7 @@ TABLE = (
     Bug(dgraph_2338, writes_pass_the_copy_by),
     Bug(dgraph_4496, reads_before_the_install),
     Bug(dgraph_8581, a_generation_is_used_twice, {"compaction": SHORT_LOGS}),
-    Bug(jetcd_0_8_2, a_new_number_for_a_repetition),
+    Bug(jetcd_0_8_2, retry_with_new_seq),
 )
 
 
