@@ -8,7 +8,6 @@ import asyncio
 import logging
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.shield import wait_shielded
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 log = logging.getLogger(__name__)
@@ -42,8 +41,8 @@ class InprocTransport:
         cancelled = 0 if caller is None else caller.cancelling()
         try:
             async with asyncio.timeout(timeout):
-                # The handler continues if the caller stops waiting.
-                return await wait_shielded(task)
+                await asyncio.wait([task])  # The handler continues if the caller stops waiting.
+                return task.result()
         except TimeoutError:
             raise Unknown(f"no response to {method} within {timeout:g} s") from None
         except asyncio.CancelledError:

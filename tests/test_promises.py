@@ -78,7 +78,8 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "a transaction": f"1 to {limits.LARGE_TRANSACTION_OPERATIONS_MAX:,} checks and writes; "
         f"{limits.LARGE_TRANSACTION_BYTES_MAX // limits.MIB} MiB of keys and values. For one key, "
         f"{limits.TRANSACTION_OPERATIONS_MAX} and {limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB",
-        "a snapshot of keys": f"{limits.TRANSACTION_OPERATIONS_MAX} keys; "
+        "a snapshot of keys": f"{limits.TRANSACTION_OPERATIONS_MAX} keys of "
+        f"{limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB; "
         f"{limits.SNAPSHOT_BYTES_MAX // limits.MIB} MiB of values, "
         f"{grpc_kv.SNAPSHOT_BYTES_MAX // limits.MIB} MiB by gRPC",
         "a number for `add`": f"-{number} to {number}",

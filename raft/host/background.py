@@ -4,8 +4,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
+T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
 BACKOFF_SECONDS: Final = 1.0
@@ -45,6 +46,17 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     for task in started:
         task.cancel()
     await asyncio.gather(*started, return_exceptions=True)
+
+
+async def wait_shielded(work: "asyncio.Future[T]") -> T:
+    """Return the result of `work`, which continues if the caller is canceled.
+
+    Its owner must then handle a failure. Since Python 3.14, `asyncio.shield` logs that failure as
+    an error, even if the owner expects it.
+    """
+    if not work.done():
+        await asyncio.wait([work])
+    return work.result()
 
 
 async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:

@@ -26,7 +26,7 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeVar
 
-from labrpc.shield import wait_shielded
+from raft.host.background import wait_shielded
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential

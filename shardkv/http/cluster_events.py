@@ -14,9 +14,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labrpc.shield import wait_shielded
 from labrpc.transport import Transport
-from raft.host.background import cancel_and_wait, start_supervised_task
+from raft.host.background import cancel_and_wait, start_supervised_task, wait_shielded
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_activity, fetch_balance

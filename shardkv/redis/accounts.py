@@ -22,8 +22,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from labrpc.shield import wait_shielded
-from raft.host.background import cancel_and_wait, start_background_task
+from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
 from shardkv.access import tokens
 from shardkv.access.passwords import PasswordChecker, RunInThread, is_valid_login
 from shardkv.access.table import ANYBODY

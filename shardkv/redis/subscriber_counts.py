@@ -19,8 +19,7 @@ from functools import cached_property
 from random import Random
 from typing import Final
 
-from labrpc.shield import wait_shielded
-from raft.host.background import cancel_and_wait, start_background_task
+from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
 from shardkv.access.permissions import ALL, KeyPermissions
 from shardkv.errors import PermissionDenied, ShardKVError
 from shardkv.protocol.access import Identity

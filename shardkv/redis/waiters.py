@@ -29,8 +29,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from itertools import count, islice
 from typing import Any, Final
 
-from labrpc.shield import wait_shielded
-from raft.host.background import cancel_and_wait
+from raft.host.background import cancel_and_wait, wait_shielded
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.batching import CommandBatcher, Request, store_keys_of
 from shardkv.redis.commands.arguments import Args, parse_integer

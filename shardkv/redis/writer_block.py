@@ -14,7 +14,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-from labrpc.shield import wait_shielded
+from raft.host.background import wait_shielded
 from shardkv.errors import ShardKVError
 from shardkv.redis.store_client import StoreClient, internals_of
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from labrpc.shield import wait_shielded
+from raft.host.background import wait_shielded
 
 
 async def run_shielded(work: Coroutine[Any, Any, None]) -> None:

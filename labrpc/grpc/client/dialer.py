@@ -30,7 +30,6 @@ from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
 from labrpc.grpc.status import call_errors
 from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS
-from labrpc.shield import wait_shielded
 from labrpc.transport import Address
 
 if TYPE_CHECKING:
@@ -139,23 +138,25 @@ class Stream:
     async def exchange(self, message: bytes) -> bytes:
         """Send a message of the handshake and return the peer's reply, or raise `StreamLost`."""
         await self.write(message)
-        reply: object = None
-        reading = asyncio.ensure_future(self._call.read())
-        # After a timeout, the stream may still fail. The timeout has already been reported.
-        reading.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             async with asyncio.timeout(HELLO_SECONDS):
-                reply = await wait_shielded(reading)  # see `HOLD_SECONDS`
+                reply = await asyncio.shield(self._read_reply())  # see `HOLD_SECONDS`
         except TimeoutError:
             error = Unreachable(
                 f"{self._address} accepted the connection but did not complete the handshake"
             )
             raise SilentPeer(error) from None
-        except call_errors() as failure:
-            log.debug("%s: the stream ended with %s", self._address, failure.code())
-        if not isinstance(reply, bytes):  # EOF, or the error above
+        if not isinstance(reply, bytes):  # EOF or an error
             raise await self._close_reason()
         return reply
+
+    async def _read_reply(self) -> object:
+        """Read one message. An error is not raised, because the caller may have timed out."""
+        try:
+            return await self._call.read()
+        except call_errors() as failure:
+            log.debug("%s: the stream ended with %s", self._address, failure.code())
+            return None
 
     def use_direct(self, connection: DirectConnection) -> None:
         """Send and receive all messages on a direct connection. None may have been sent yet."""

@@ -53,8 +53,7 @@ from statistics import median
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
-from labrpc.shield import wait_shielded
-from raft.host.background import cancel_and_wait, start_background_task
+from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
 from shardkv.client.engine.arguments import check_version, encode_key, to_bytes
 from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import (

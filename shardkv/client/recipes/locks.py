@@ -25,8 +25,7 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
-from labrpc.shield import wait_shielded
-from raft.host.background import Work, start_background_task
+from raft.host.background import Work, start_background_task, wait_shielded
 from shardkv.client.engine.arguments import check_seconds, to_bytes
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.recipes.leases import RELEASE_SECONDS, lease_seconds

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, Unknown
-from labrpc.shield import wait_shielded
 from labrpc.transport import Address
+from raft.host.background import wait_shielded
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leaders import LeaderMoved

@@ -34,12 +34,12 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from labrpc.shield import wait_shielded
 from raft import file_checks
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable, StorageFailed
+from raft.host.background import wait_shielded
 from raft.host.sessions import SessionTable
 from raft.ports import Disk, Rows
 from raft.types import (

@@ -26,9 +26,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.shield import wait_shielded
 from raft.core.membership import members
-from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
+from raft.host.background import (
+    cancel_and_wait,
+    start_background_task,
+    start_supervised_task,
+    wait_shielded,
+)
 from raft.host.replica import Replica
 from shardkv.group.server.cluster_level import (
     RETRY_SECONDS,

@@ -51,9 +51,8 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from labrpc.shield import wait_shielded
 from raft.errors import NotLeader, RaftError
-from raft.host.background import start_background_task
+from raft.host.background import start_background_task, wait_shielded
 from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import Term

@@ -23,8 +23,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from labrpc.shield import wait_shielded
-from raft.host.background import cancel_and_wait, start_supervised_task
+from raft.host.background import cancel_and_wait, start_supervised_task, wait_shielded
 from shardctrler.client import ControllerClient
 from shardctrler.errors import PermissionDenied, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access

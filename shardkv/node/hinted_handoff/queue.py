@@ -21,9 +21,13 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from labrpc.shield import wait_shielded
 from raft.disk.records import APPLICATION
-from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
+from raft.host.background import (
+    cancel_and_wait,
+    start_background_task,
+    start_supervised_task,
+    wait_shielded,
+)
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk

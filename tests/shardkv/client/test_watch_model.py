@@ -97,8 +97,8 @@ class World:
             )
         return memory
 
-    def forgot(self, memory: RecentChanges, mark: ShardPosition) -> bool:
-        return mark.epoch != self.epoch or mark.index < memory.since
+    def forgot(self, memory: RecentChanges, seen: ShardPosition) -> bool:
+        return seen.epoch != self.epoch or seen.index < memory.since
 
     def answer(
         self, place: WatchPosition, barrier: bool
@@ -106,16 +106,16 @@ class World:
         """Answer like `ChangeFeed.poll`, from a random replica, because leadership keeps
         changing."""
         replica = self.random.randrange(REPLICAS)
-        mark = place.mark
-        if barrier or (mark is not None and mark.index > self.applied[replica]):
+        seen = place.seen
+        if barrier or (seen is not None and seen.index > self.applied[replica]):
             self.apply(replica, len(self.rows) - 1)
         memory, applied = self.remember(replica), self.applied[replica]
-        if mark is None:
+        if seen is None:
             return CaughtUp(self.epoch), applied, []
-        if self.forgot(memory, mark):
+        if self.forgot(memory, seen):
             return HistoryLost(), applied, []
         now = self.rows[applied]
-        keys = [key for (_, key), _ in memory.changes_after(Index(mark.index))]
+        keys = [key for (_, key), _ in memory.changes_after(Index(seen.index))]
         rows = [
             ListEntry(key, KeyVersion(now.get(key, 0)), b"" if key in now else None) for key in keys
         ]
@@ -213,18 +213,18 @@ def test_watch_model_exercises_relists_and_change_events() -> None:
 
 
 class EpochsAreNotCompared(World):
-    def forgot(self, memory: RecentChanges, mark: ShardPosition) -> bool:
-        return mark.index < memory.since
+    def forgot(self, memory: RecentChanges, seen: ShardPosition) -> bool:
+        return seen.index < memory.since
 
 
-class WhatWasTrimmedIsNotNoticed(World):
+class TrimmedChangesAreMissed(World):
     def remember(self, replica: int) -> RecentChanges:
         memory = super().remember(replica)
         memory.since = Index(0)
         return memory
 
 
-class ListsBeforeTheFirstQuestion(World):
+class ListsBeforeTheFirstRequest(World):
     """A faulty watch that lists first, so that the leader's change history starts only
     afterwards."""
 
@@ -234,7 +234,7 @@ class ListsBeforeTheFirstQuestion(World):
             self.list()
             self.some_writes()
             shard = self.watch._shards[S].position
-            shard.stage, shard.mark = Stage.LOST, None
+            shard.stage, shard.seen = Stage.LOST, None
             (place,) = self.watch.positions([S])
             part, applied, _ = self.answer(place, barrier=True)
             shard.stage = Stage.CHECK
@@ -243,7 +243,7 @@ class ListsBeforeTheFirstQuestion(World):
         super().step()
 
 
-class NobodyWaitsForABarrier(World):
+class ReadBarrierIsSkipped(World):
     def answer(
         self, place: WatchPosition, barrier: bool
     ) -> tuple[CaughtUp | HistoryLost, int, list[ListEntry]]:
@@ -254,9 +254,9 @@ class NobodyWaitsForABarrier(World):
     "broken",
     [
         EpochsAreNotCompared,
-        WhatWasTrimmedIsNotNoticed,
-        ListsBeforeTheFirstQuestion,
-        NobodyWaitsForABarrier,
+        TrimmedChangesAreMissed,
+        ListsBeforeTheFirstRequest,
+        ReadBarrierIsSkipped,
     ],
 )
 def test_watch_model_detects_broken_watch_variants(broken: type[World]) -> None:

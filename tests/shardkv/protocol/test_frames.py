@@ -64,15 +64,19 @@ def test_frame_round_trips() -> None:
     assert read == Frame(GroupId(7), 12, (Get(b"\x00\xff"), *proposals))
 
 
-@pytest.mark.parametrize("marks", [False, True])
-def test_frame_with_traces_round_trips(marks: bool) -> None:
+@pytest.mark.parametrize("wants_epochs", [False, True])
+def test_frame_with_traces_round_trips(wants_epochs: bool) -> None:
     traces = ((0, TRACEPARENT), (1, TRACEPARENT))
     operations = [Get(b"a"), encode(PUT)]
 
-    read = decode_frame(encode_frame(GroupId(7), 12, operations, marks=marks, traces=traces))
+    read = decode_frame(
+        encode_frame(GroupId(7), 12, operations, wants_epochs=wants_epochs, traces=traces)
+    )
 
-    assert read == Frame(GroupId(7), 12, (Get(b"a"), Proposal(encode(PUT), PUT)), marks, traces)
-    plain = encode_frame(GroupId(7), 12, operations, marks=marks)
+    assert read == Frame(
+        GroupId(7), 12, (Get(b"a"), Proposal(encode(PUT), PUT)), wants_epochs, traces
+    )
+    plain = encode_frame(GroupId(7), 12, operations, wants_epochs=wants_epochs)
     assert decode_frame(plain) == read._replace(traces=())
 
 

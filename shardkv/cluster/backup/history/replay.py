@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, I
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Final, NamedTuple
 
-from labrpc.shield import wait_shielded
 from raft.disk.data_store import ReplicaData
 from raft.errors import BadChunk, StopReplica
+from raft.host.background import wait_shielded
 from raft.host.rsm import Machine, decode_entry
 from raft.ports import Disk, Reader
 from raft.types import Entry, EntryId, EntryKind, GroupId, Index, Membership, SnapshotMeta, Term

@@ -187,8 +187,8 @@ async def test_a_cursor_expires_when_its_shard_leaves_and_returns(keeps_history:
         fresh = await cursor(node, 0)
         reply = await ask(node, moved, stayed, wait_ms=WAIT_MS)
 
-        assert moved.mark is not None and fresh.mark is not None
-        assert fresh.mark.epoch > moved.mark.epoch
+        assert moved.seen is not None and fresh.seen is not None
+        assert fresh.seen.epoch > moved.seen.epoch
         assert isinstance(reply.parts[0].result, HistoryLost)
         assert isinstance(reply.parts[1].result, CaughtUp if keeps_history else HistoryLost)
         assert keys(reply) == []
@@ -274,13 +274,13 @@ async def test_an_immediate_request_or_a_cursor_ahead_of_the_log_needs_a_read_ba
     wait_ms: int, ahead: int, needs_barrier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with one_node(1) as node:
-        shards, mark = await cursor(node, 0)
-        assert mark is not None
+        shards, seen = await cursor(node, 0)
+        assert seen is not None
         monkeypatch.setattr(node.server(1).rsm, "read", asyncio.Event().wait)  # It never passes.
 
         reply = await ask(
             node,
-            WatchPosition(shards, ShardPosition(mark.epoch, mark.index + ahead)),
+            WatchPosition(shards, ShardPosition(seen.epoch, seen.index + ahead)),
             wait_ms=wait_ms,
         )
 

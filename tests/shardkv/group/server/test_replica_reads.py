@@ -187,12 +187,12 @@ def confirm(
     server: FakeServer, *, stale: bool, age_ms: int = 0, mark: ShardPosition = NO_POSITION
 ) -> Any:
     reads = ReplicaReads(server)  # type: ignore[arg-type]
-    marks = [(S, mark)] if mark.epoch else []
-    return run(_confirm(reads, stale, age_ms, marks))
+    positions = [(S, mark)] if mark.epoch else []
+    return run(_confirm(reads, stale, age_ms, positions))
 
 
-async def _confirm(reads: ReplicaReads, stale: bool, age_ms: int, marks: Any) -> Any:
-    return await reads.wait_until_readable(stale, age_ms, marks)
+async def _confirm(reads: ReplicaReads, stale: bool, age_ms: int, positions: Any) -> Any:
+    return await reads.wait_until_readable(stale, age_ms, positions)
 
 
 def test_stale_read_within_max_age_needs_no_read_barrier() -> None:

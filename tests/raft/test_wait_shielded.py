@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from labrpc.shield import wait_shielded
+from raft.host.background import wait_shielded
 
 
 async def fail_when(released):
