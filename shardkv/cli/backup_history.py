@@ -333,5 +333,5 @@ async def _scratch_database(parent: Path | None = None) -> AsyncIterator[Disk]:
             finally:
                 await disk.close()
         except (StorageFailed, DataUnusable) as error:  # Their advice is meant for a node.
-            place, cause = quoted(str(Path(directory).parent)), error_text(error.__cause__ or error)
+            place, cause = quoted(Path(directory).parent), error_text(error.__cause__ or error)
             raise refused(f"the disk holding {place} is full or failing: {cause}") from error

@@ -154,7 +154,7 @@ class _NewFile(Output):
 
     def __init__(self, directory: Path) -> None:
         if ".." in directory.parts:
-            raise usage_error(f"{shown(str(directory))}: the path must not contain '..'")
+            raise usage_error(f"{shown(directory)}: the path must not contain '..'")
         self._path = directory.resolve()
         # For messages, which would truncate a long absolute path.
         self._display_path = directory / NAME
@@ -220,7 +220,7 @@ class _NewFile(Output):
                 self._path.rmdir()
 
     def _exists_error(self) -> Exception:
-        return refused(f"{shown(str(self._display_path))} already exists; choose another directory")
+        return refused(f"{shown(self._display_path)} already exists; choose another directory")
 
 
 def _exists(name: str, directory: int) -> bool:

@@ -211,7 +211,7 @@ async def _import_export(
     try:
         export = await asyncio.to_thread(check_export, file, prefix)
     except MalformedFile as error:
-        raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
+        raise refused(f"{shown(source)}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
         with _report_malformed(source):
             writer = await prepare_import(store, export, prefix, options)
@@ -225,7 +225,7 @@ def _report_malformed(source: Path) -> Iterator[None]:
     try:
         yield
     except MalformedFile as error:
-        message = f"{shown(str(source))}: {error}; nothing was written"
+        message = f"{shown(source)}: {error}; nothing was written"
         if isinstance(error, UnknownFormat):
             message += (
                 f". To store the file itself, run: shardkv put KEY - < {shlex.quote(str(source))}"

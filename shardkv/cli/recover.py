@@ -415,7 +415,7 @@ async def _connect(
         for found in offline_data:
             if found.cluster != conn.cluster:
                 raise RecoveryRefused(
-                    f"{quoted(str(found.directory))} belongs to another cluster "
+                    f"{quoted(found.directory)} belongs to another cluster "
                     f"({found.cluster.hex()}); omit that --data-dir"
                 )
         seen = await fetch_statuses(conn.transport, conn.addresses)

@@ -73,7 +73,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
             conn.require_operator()
             if identity.cluster != conn.cluster:
                 raise refused(
-                    f"{quoted(str(directory))} belongs to another cluster; nothing was "
+                    f"{quoted(directory)} belongs to another cluster; nothing was "
                     "delivered. Specify its cluster with --endpoints"
                 )
             rng = SystemRandom()

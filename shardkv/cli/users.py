@@ -757,7 +757,7 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
             "specify the name of a new file, not a token; the token is generated for you"
         )
     if file is not None and (str(file) == "-" or file_checks.lexists(file)):
-        raise usage_error(f"{shown(str(file))}: a token can only be written to a new file")
+        raise usage_error(f"{shown(file)}: a token can only be written to a new file")
     created: list[Path] = []
 
     def write() -> None:
@@ -784,7 +784,7 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
 def _token_lines(file: Path | None, expires: int) -> list[str]:
     if file is None:
         return []
-    written = f"the token was written to {shown(str(file))}; this is the only copy"
+    written = f"the token was written to {shown(file)}; this is the only copy"
     return [written, f"it expires at {utc_text(expires)}"] if expires else [written]
 
 

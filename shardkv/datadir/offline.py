@@ -73,7 +73,7 @@ def _check_free_space(directory: Path, copy: Path) -> None:
     if free < needed:
         raise InsufficientSpace(
             f"{copy.parent} has {free // MIB} MiB free, but a temporary copy of the log in "
-            f"{quoted(str(directory))} requires {needed // MIB + 1} MiB: set TMPDIR to a "
+            f"{quoted(directory)} requires {needed // MIB + 1} MiB: set TMPDIR to a "
             "directory with more free space"
         )
 

@@ -3,12 +3,15 @@
 import binascii
 import re
 from collections.abc import Sequence
+from os import PathLike, fspath
 from typing import Final
 
 from shardctrler.types import CONTROLLER
 from shardkv.util.pem import redact_secrets
 
 SHOWN_CHARACTERS_MAX: Final = 64
+SHOWN_PATH_CHARACTERS_MAX: Final = 256
+"""A path may be longer, because its last component is usually the one that matters."""
 
 _ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _UNESCAPES: Final = {text: character for character, text in _ESCAPES.items()}
@@ -17,13 +20,15 @@ _ESCAPE: Final = re.compile(
 )
 
 
-def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str:
+def shown(value: str | bytes | PathLike[str], characters_max: int = SHOWN_CHARACTERS_MAX) -> str:
     """Return `value` escaped on one line, truncated with `...` after `characters_max` characters.
 
     Printable text is unchanged. Invalid UTF-8, and control and format characters that a terminal or
     log viewer could interpret (such as ESC and right-to-left overrides), become escapes like `\\n`,
     `\\x1b` or `\\u202e`.
     """
+    if isinstance(value, PathLike):
+        return shown(fspath(value), SHOWN_PATH_CHARACTERS_MAX)
     width = 4 if isinstance(value, bytes) else 1  # a UTF-8 character has at most 4 bytes
     head = value[: width * (characters_max + 1)]
     text = head.decode("utf-8", "surrogateescape") if isinstance(head, bytes) else head
@@ -41,7 +46,7 @@ def one_line(text: str, characters_max: int) -> str:
     return "".join(c if c == "\\" else _escape_if_needed(c) for c in text[:characters_max]) + cut
 
 
-def quoted(value: str | bytes) -> str:
+def quoted(value: str | bytes | PathLike[str]) -> str:
     """Return `shown(value)` in quotes."""
     return f"'{shown(value)}'"
 

@@ -161,7 +161,7 @@ TWO_REPLICAS = Fault(
     ["shardkv ctl add-replica 1 n3"],
 )
 NO_BACKUP = Fault(
-    "the path is taken", "before-upgrade", ["touch before-upgrade"], ["rm before-upgrade"]
+    "the path is taken", "not a directory", ["touch before-upgrade"], ["rm before-upgrade"]
 )
 CORDONED = Fault(
     "n3 is cordoned", "cordoned", ["shardkv ctl cordon n3"], ["shardkv ctl uncordon n3"]

@@ -189,9 +189,12 @@ class Reader:
                 process.poll()  # reap it, so that the page's shell sees no zombie
             if matches(prints, said):
                 return
-            early = re.search("no node|is not responding|may still be starting", done.stdout)
+            output = done.stdout
+            if done.returncode and "2> progress" in line:
+                output += "".join((self.directory / "progress").read_text().splitlines(True)[-1:])
+            early = re.search("no node|unknown node|not responding|may still be starting", output)
             assert (early or self.patient) and time.monotonic() < deadline, (
-                f"$ {line}\nprinted\n{done.stdout}and the page says\n" + "\n".join(prints)
+                f"$ {line}\nprinted\n{output}and the page says\n" + "\n".join(prints)
             )
             time.sleep(0.2)
 

@@ -57,25 +57,23 @@ def check_target(directory: Path) -> Path:
         BackupFailed: The path is a file, a non-empty directory or a mount point.
     """
     if ".." in directory.parts:
-        raise ConfigError(
-            f"{quoted(str(directory))}: the path must not contain '..'; use the full path"
-        )
+        raise ConfigError(f"{quoted(directory)}: the path must not contain '..'; use the full path")
     # Before Python 3.13, `Path.resolve` raises `RuntimeError` for a symbolic link loop.
     directory = Path(os.path.realpath(directory))
     if not file_checks.is_dir(directory.parent):
-        raise ConfigError(f"{quoted(str(directory.parent))} is not a directory; create it first")
+        raise ConfigError(f"{quoted(directory.parent)} is not a directory; create it first")
     if file_checks.exists(directory):
         if not file_checks.is_dir(directory):
-            raise BackupFailed(f"{quoted(str(directory))} exists and is not a directory")
+            raise BackupFailed(f"{quoted(directory)} exists and is not a directory")
         if any(directory.iterdir()):
             raise BackupFailed(
-                f"{quoted(str(directory))} exists and is not empty; nothing was changed. "
+                f"{quoted(directory)} exists and is not empty; nothing was changed. "
                 "Choose a new name"
             )
         # DIR.partial would be on another file system and could not be renamed.
         if directory.is_mount():
             raise BackupFailed(
-                f"{quoted(str(directory))} is a mount point; specify a directory inside it"
+                f"{quoted(directory)} is a mount point; specify a directory inside it"
             )
     return directory
 
@@ -99,7 +97,7 @@ class BackupWriter:
         self._rotated_as = directory.name if staging else ""
         self._is_committed = False
         if file_checks.is_symlink(self._staging):
-            raise ConfigError(f"{quoted(str(self._staging))} is a symbolic link; remove it")
+            raise ConfigError(f"{quoted(self._staging)} is a symbolic link; remove it")
         self._staging.mkdir(mode=0o700, exist_ok=True)
         self._leftovers()  # Check before locking, which creates a file there.
         self._lock = lock_staging(self._staging / LOCK, "writing a backup", os.O_NOFOLLOW)
@@ -244,13 +242,13 @@ class BackupWriter:
         # A writer removes the lock file only after it has renamed the directory.
         if manifests.NAME in names and LOCK not in names:
             raise BackupFailed(
-                f"{quoted(str(self._staging))} is a complete backup, but this backup needs that "
+                f"{quoted(self._staging)} is a complete backup, but this backup needs that "
                 "name for its temporary directory; rename it"
             )
         for name in names:
             if name not in (LOCK, manifests.NAME) and not _ROWS_FILE.fullmatch(name):
                 raise BackupFailed(
-                    f"{quoted(str(self._staging / name))} is not part of a backup; remove "
+                    f"{quoted(self._staging / name)} is not part of a backup; remove "
                     f"{quoted(self._staging.name)}"
                 )
         return [name for name in names if name != LOCK]
@@ -280,18 +278,18 @@ def read_manifest(directory: Path) -> Manifest:
         UnknownBackupFormat: The manifest has a newer format.
     """
     if not file_checks.is_dir(directory):
-        raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
+        raise BackupDamaged(f"{quoted(directory)}: not a directory, so not a backup")
     path = directory / manifests.NAME
     try:
         with open_regular_file(path) as file:
             data = file.read(manifests.MANIFEST_BYTES_MAX + 1)
     except FileNotFoundError:
         raise BackupDamaged(
-            f"{quoted(str(directory))}: no manifest found; this is not a backup, or the backup "
+            f"{quoted(directory)}: no manifest found; this is not a backup, or the backup "
             "never finished"
         ) from None
     if len(data) > manifests.MANIFEST_BYTES_MAX:
-        raise BackupDamaged(f"{quoted(str(path))}: too large to be a manifest")
+        raise BackupDamaged(f"{quoted(path)}: too large to be a manifest")
     return manifests.decode(data)
 
 
@@ -373,9 +371,9 @@ def open_regular_file(path: Path) -> IO[bytes]:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError as error:
         if error.errno == errno.ELOOP:
-            raise BackupDamaged(f"{quoted(str(path))} is a symbolic link") from error
+            raise BackupDamaged(f"{quoted(path)} is a symbolic link") from error
         raise
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
-        raise BackupDamaged(f"{quoted(str(path))} is not a regular file")
+        raise BackupDamaged(f"{quoted(path)} is not a regular file")
     return os.fdopen(handle, "rb")

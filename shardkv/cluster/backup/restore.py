@@ -176,7 +176,7 @@ def restore_to(
         shutil.rmtree(staging, ignore_errors=True)
         if isinstance(error, StorageFailed | DataUnusable):
             raise BackupFailed(
-                f"the disk holding {quoted(str(data.parent))} is full or failing; nothing was "
+                f"the disk holding {quoted(data.parent)} is full or failing; nothing was "
                 "restored. Free some space, or choose another location"
             ) from error
         raise
@@ -292,7 +292,7 @@ def _prepare_staging(staging: Path) -> int:
         file_checks.exists(staging) and not file_checks.exists(staging / RESTORE_LOCK)
     ):
         raise BackupFailed(
-            f"{quoted(str(staging))} already exists and is not an unfinished restore; remove it"
+            f"{quoted(staging)} already exists and is not an unfinished restore; remove it"
         )
     staging.mkdir(mode=0o700, exist_ok=True)
     lock = files.lock_staging(staging / RESTORE_LOCK, "restoring")

@@ -68,7 +68,7 @@ def start_backup(parent: Path, now: float) -> files.BackupWriter:
     """
     if file_checks.exists(parent / manifests.NAME):
         raise ConfigError(
-            f"{quoted(str(parent))} is itself a backup; with --keep, specify the directory that "
+            f"{quoted(parent)} is itself a backup; with --keep, specify the directory that "
             "holds the backups"
         )
     if not file_checks.exists(parent):
@@ -103,12 +103,12 @@ def check_single_backup(directory: Path) -> None:
         names = ", ".join(path.name for path in found[:LISTED_MAX])
         more = f" and {len(found) - LISTED_MAX} more" if len(found) > LISTED_MAX else ""
         raise BackupDamaged(
-            f"{quoted(str(directory))} is a directory of backups; specify one of those inside it "
+            f"{quoted(directory)} is a directory of backups; specify one of those inside it "
             f"(newest first): {names}{more}"
         )
     if is_history(directory):
         raise BackupDamaged(
-            f"{quoted(str(directory))} is the history of a continuous backup; first turn one of "
+            f"{quoted(directory)} is the history of a continuous backup; first turn one of "
             "its points into a backup with `shardkv backup extract`"
         )
 
@@ -128,7 +128,7 @@ def prune(newest: Path, keep: int) -> PruneResult:
         _check_contents(newest, own)
         found = _newest_first(newest.parent)
     except OSError as error:
-        outcome.failed.append(f"failed to prune {quoted(str(newest.parent))}: {error.strerror}")
+        outcome.failed.append(f"failed to prune {quoted(newest.parent)}: {error.strerror}")
         return outcome
     for path in sorted(found, key=lambda path: path.name > newest.name):
         if path == newest:

@@ -1,5 +1,6 @@
 """Tests for escaping user-supplied bytes for display and parsing them back."""
 
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -36,3 +37,11 @@ def test_one_line_redacts_private_keys() -> None:
     assert one_line(f"--timeout: {quotation}", 200) == (
         f"--timeout: '{REDACTED}...' must be a number"
     )
+
+
+def test_a_long_path_keeps_its_last_component() -> None:
+    path = Path("/var/lib", "backups" * 20, "nightly\n.partial")
+
+    assert shown(path) == str(path).replace("\n", "\\n")
+    assert shown(str(path)).endswith("...")
+    assert len(shown(Path("x" * 100_000))) < 300

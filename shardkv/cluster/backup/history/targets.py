@@ -82,9 +82,7 @@ class LocalTarget:
         """
         directory = self._directory
         if file_checks.exists(directory / MANIFEST):
-            raise ConfigError(
-                f"{quoted(str(directory))} is itself a backup; choose another directory"
-            )
+            raise ConfigError(f"{quoted(directory)} is itself a backup; choose another directory")
         if not file_checks.is_dir(directory):
             files.check_target(directory).mkdir(mode=0o700, exist_ok=True)
             sync_directory(directory.parent)
