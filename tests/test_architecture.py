@@ -241,6 +241,14 @@ def is_bare_set(node: ast.expr) -> bool:
     )
 
 
+def waits_for_one_future(node: ast.AST) -> bool:
+    """`asyncio.wait` keeps its futures in a set, whose order matters only if it has several."""
+    match node:
+        case ast.Call(func=func, args=[ast.List(elts=[only])]):
+            return dotted(func) == "asyncio.wait" and not isinstance(only, ast.Starred)
+    return False
+
+
 def nondeterminism(source: str, path: str) -> list[str]:
     """Return the uses of time, randomness or set order that a seed would not reproduce."""
     aliases: dict[str, str] = {}  # Maps each imported name to its full name.
@@ -253,8 +261,9 @@ def nondeterminism(source: str, path: str) -> list[str]:
             for alias in node.names:
                 aliases[alias.asname or alias.name] = f"{node.module}.{alias.name}"
     found = []
+    single_waits = {node.func for node in nodes(source) if waits_for_one_future(node)}
     for node in nodes(source):
-        if isinstance(node, ast.Name | ast.Attribute):
+        if isinstance(node, ast.Name | ast.Attribute) and node not in single_waits:
             head, _, rest = dotted(node).partition(".")
             name = aliases[head] + (f".{rest}" if rest else "") if head in aliases else ""
             draws_globally = name.startswith("random.") and name not in {"random.Random"}
@@ -573,6 +582,8 @@ def test_import_from_a_higher_layer_is_detected(path: str, source: str) -> None:
         "import os\nos.urandom(16)",
         "import uuid\nuuid.uuid4()",
         "import asyncio as a\na.as_completed([])",
+        "import asyncio\nasyncio.wait([a, b])",
+        "import asyncio\nasyncio.wait([*tasks])",
         "for x in {1, 2}: pass",
         "y = [x for x in set('ab')]",
         "eval('1')",
@@ -588,6 +599,7 @@ def test_injected_clock_and_rng_are_allowed() -> None:
         "async def f(rng: Random) -> float:\n"
         "    rng.random()\n    Random('7/disk')\n"
         "    for x in sorted({1, 2}): pass\n"
+        "    await asyncio.wait([task], timeout=1)\n"
         "    return asyncio.get_running_loop().time()\n"
     )
 
