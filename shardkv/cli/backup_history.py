@@ -48,7 +48,7 @@ from shardkv.cluster.backup.retention import check_single_backup, is_url
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.limits import MIB
 from shardkv.util.backoff import RateLimit
-from shardkv.util.text import quoted, text_fields
+from shardkv.util.text import quoted, shown_path, text_fields
 
 DAY_SECONDS: Final = 86400
 STOP_SECONDS: Final = 20.0
@@ -157,7 +157,7 @@ def _open_history(place: str) -> tuple[Target, list[Series]]:
         if file_checks.exists(Path(place) / MANIFEST):
             reason = "is a single backup, which does not need to be extracted"
     raise refused(
-        f"{quoted(_public(place))} {reason}; `shardkv backup DIR --follow` writes a history"
+        f"'{shown_path(_public(place))}' {reason}; `shardkv backup DIR --follow` writes a history"
     )
 
 

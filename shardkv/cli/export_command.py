@@ -310,7 +310,7 @@ def export(
         work = _export(request, source, os.fsencode(prefix), to, bool(keep_ttl))
         if (implied := FORMAT_OF_SUFFIX.get(Path(to).suffix.lower())) and not is_stream(to):
             click.echo(
-                f"shardkv export: warning: {shown(place)} is used as a directory; add "
+                f"shardkv export: warning: {shown(to)} is used as a directory; add "
                 f"--format {implied} to write a file",
                 err=True,
             )

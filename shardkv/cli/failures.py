@@ -27,7 +27,7 @@ from shardkv.errors import (
 )
 from shardkv.settings.values import ConfigError
 from shardkv.util.error_codes import error_code
-from shardkv.util.text import SHOWN_PATH_CHARACTERS_MAX, one_line, quoted, shown
+from shardkv.util.text import one_line, quoted, shown_path
 
 MESSAGE_CHARACTERS_MAX: Final = 2000
 
@@ -108,8 +108,7 @@ def report_for(error: BaseException) -> ErrorReport:
         case BrokenPipeError():
             return ErrorReport(Exit.REFUSED, name, "broken pipe: the reader closed the output")
         case OSError():
-            path = shown(str(error.filename), SHOWN_PATH_CHARACTERS_MAX)
-            place = f"{path}: " if error.filename else ""
+            place = f"{shown_path(str(error.filename))}: " if error.filename else ""
             return ErrorReport(Exit.REFUSED, name, f"{place}{error.strerror or error}")
         case _:
             hint = "this is a bug in shardkv; set SHARDKV_TRACEBACK=1 to see the traceback"

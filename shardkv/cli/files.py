@@ -37,7 +37,7 @@ from shardkv.cli.request import (
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
 from shardkv.util.output_files import STANDARD_OUTPUT, descriptor_of, is_stream
-from shardkv.util.text import SHOWN_PATH_CHARACTERS_MAX, shown, text_fields
+from shardkv.util.text import shown, shown_path, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
@@ -130,7 +130,7 @@ def put(request: Request, source: str, prefix: str) -> None:
     elif file_checks.exists(place):
         jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
     else:
-        raise usage_error(f"{shown(source, SHOWN_PATH_CHARACTERS_MAX)}: no such file or directory")
+        raise usage_error(f"{shown_path(source)}: no such file or directory")
     totals = run(_transfer_all(request, jobs, _put_one, skipped), write=True)
     _print_summary(request, *totals, skipped)
     if any(one.is_lost for one in skipped):

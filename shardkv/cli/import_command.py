@@ -37,7 +37,7 @@ from shardkv.client.interchange.writers import WRITERS
 from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import KeyVersion
-from shardkv.util.text import shown
+from shardkv.util.text import shown, shown_path
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
@@ -140,11 +140,11 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     """
     source = Path("/dev/stdin") if place == "-" else _resolve_export_path(Path(place))
     if place != "-" and not file_checks.exists(source):
-        raise usage_error(f"{shown(place)}: no such directory or export file")
+        raise usage_error(f"{shown_path(place)}: no such directory or export file")
     options = ImportOptions(**layout)
     if place != "-" and file_checks.is_dir(source):
         if options != ImportOptions():
-            raise usage_error(f"{shown(place)} is a directory, which accepts only --prefix")
+            raise usage_error(f"{shown_path(place)} is a directory, which accepts only --prefix")
         what = "files"
         tally = run(_import(request, source, os.fsencode(prefix)), write=True)
     else:

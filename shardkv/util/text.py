@@ -11,7 +11,6 @@ from shardkv.util.pem import redact_secrets
 
 SHOWN_CHARACTERS_MAX: Final = 64
 SHOWN_PATH_CHARACTERS_MAX: Final = 256
-"""A path may be longer, because its last component is usually the one that matters."""
 
 _ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _UNESCAPES: Final = {text: character for character, text in _ESCAPES.items()}
@@ -28,12 +27,18 @@ def shown(value: str | bytes | PathLike[str], characters_max: int = SHOWN_CHARAC
     `\\x1b` or `\\u202e`.
     """
     if isinstance(value, PathLike):
-        return shown(fspath(value), SHOWN_PATH_CHARACTERS_MAX)
+        return shown_path(fspath(value))
     width = 4 if isinstance(value, bytes) else 1  # a UTF-8 character has at most 4 bytes
     head = value[: width * (characters_max + 1)]
     text = head.decode("utf-8", "surrogateescape") if isinstance(head, bytes) else head
     cut = len(text) > characters_max or len(head) < len(value)
     return "".join(_escape_if_needed(c) for c in text[:characters_max]) + ("..." if cut else "")
+
+
+def shown_path(path: str) -> str:
+    """Like `shown`, but allow more characters and keep the end, which names the file."""
+    end = path[-SHOWN_PATH_CHARACTERS_MAX:]
+    return ("" if end == path else "...") + shown(end, SHOWN_PATH_CHARACTERS_MAX)
 
 
 def one_line(text: str, characters_max: int) -> str:

@@ -703,3 +703,28 @@ def test_key_commands_import_grpc_lazily() -> None:
     program = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import PATH",
+        "import PATH.csv",
+        "files put PATH key",
+        "backup verify PATH",
+        "backup list PATH",
+        "backup extract PATH new",
+        "restore PATH --data new",
+        "ctl salvage PATH",
+        "node --data PATH",
+    ],
+)
+def test_an_error_names_the_last_component_of_a_long_path(
+    capsys: pytest.CaptureFixture[str], line: str
+) -> None:
+    path = "directory/" * 40 + "missing"
+
+    status, _, err = run_cli(capsys, *line.replace("PATH", path).split())
+
+    assert status != 0
+    assert "directory/missing" in err

@@ -44,4 +44,4 @@ def test_a_long_path_keeps_its_last_component() -> None:
 
     assert shown(path) == str(path).replace("\n", "\\n")
     assert shown(str(path)).endswith("...")
-    assert len(shown(Path("x" * 100_000))) < 300
+    assert shown(Path("x" * 100_000, "name")) == "..." + "x" * 251 + "/name"
