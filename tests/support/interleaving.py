@@ -1,5 +1,6 @@
 """Run an action between two lines of other code, as a signal handler or another thread could."""
 
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -32,20 +33,25 @@ def before_every_line(action: Callable[[], object]) -> Iterator[None]:
 
 def interleave(work: Callable[[], object], step: int, action: Callable[[], object]) -> Any:
     """Return the result of `work`, and call `action` before its line number `step`, from 0."""
-    steps, previous = count(), sys.gettrace()
-    sys.settrace(line_tracer(lambda: next(steps) == step and action()))
-    try:
-        return work()
-    finally:
-        sys.settrace(previous)
+    steps = count()
+    return _run_traced(work, lambda: next(steps) == step and action())
 
 
 def count_lines(work: Callable[[], object]) -> int:
     """Return the number of lines that `work` runs on this thread."""
-    steps, previous = count(), sys.gettrace()
-    sys.settrace(line_tracer(lambda: next(steps)))
+    steps = count()
+    _run_traced(work, lambda: next(steps))
+    return next(steps)
+
+
+def _run_traced(work: Callable[[], object], action: Callable[[], object]) -> Any:
+    """Trace only `work`: a garbage collection would add the lines of unrelated finalizers."""
+    previous, was_collecting = sys.gettrace(), gc.isenabled()
+    gc.disable()
+    sys.settrace(line_tracer(action))
     try:
-        work()
+        return work()
     finally:
         sys.settrace(previous)
-    return next(steps)
+        if was_collecting:
+            gc.enable()
