@@ -7,6 +7,7 @@ same messages at the same times.
 
 import ast
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,10 @@ def compiled() -> list[Path]:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "COMPILED":
             return [ROOT / path for path in ast.literal_eval(node.value)]
     raise AssertionError("hatch_build.py names nothing")
+
+
+def compiled_modules() -> set[str]:
+    return {".".join(file.relative_to(ROOT).with_suffix("").parts) for file in compiled()}
 
 
 def _walk_own_scope(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
@@ -156,35 +161,40 @@ def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
     modules = {
         path.removesuffix(".py").replace("/", "."): (ROOT / path).read_text() for path in product
     }
-    names = {str(file.relative_to(ROOT).with_suffix("")).replace("/", ".") for file in compiled()}
 
-    assert forbidden_subclasses(modules, names) == []
+    assert forbidden_subclasses(modules, compiled_modules()) == []
 
 
-def errors_with_attributes(source: str) -> list[str]:
-    """Name the subclasses of the interpreted `ShardKVError` that set attributes of their own.
+def native_errors_with_interpreted_bases(source: str, compiled: Container[str]) -> list[str]:
+    """Name the exceptions that need `@mypyc_attr(native_class=False)` and lack it.
 
-    Compiled, such a class overwrites the fields of its base, and the garbage collector crashes.
+    A native class keeps its attributes where an interpreted base keeps its weak references, so
+    setting any attribute makes the garbage collector crash.
     """
-    if "ShardKVError" not in source:
-        return []
+    tree = ast.parse(source)
+    interpreted = {
+        alias.asname or alias.name
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom) and node.module not in compiled
+        if str(node.module).endswith("errors")
+        for alias in node.names
+    }
     return [
         node.name
-        for node in ast.parse(source).body
+        for node in tree.body
         if isinstance(node, ast.ClassDef)
-        and "ShardKVError" in map(ast.unparse, node.bases)
-        and any(
-            isinstance(each, ast.Attribute) and isinstance(each.ctx, ast.Store)
-            for each in ast.walk(node)
-        )
+        and interpreted.intersection(map(ast.unparse, node.bases))
+        and "mypyc_attr(native_class=False)" not in map(ast.unparse, node.decorator_list)
     ]
 
 
-def test_no_compiled_error_adds_attributes_to_an_interpreted_one() -> None:
-    wrong = "class Mine(ShardKVError):\n  def __init__(self): self.version = 1"
+@pytest.mark.slow
+def test_no_native_error_has_an_interpreted_base() -> None:
+    find = partial(native_errors_with_interpreted_bases, compiled=compiled_modules())
 
-    assert errors_with_attributes(wrong) == ["Mine"]
-    assert [name for file in compiled() for name in errors_with_attributes(file.read_text())] == []
+    assert find("from shardkv.errors import Closed\nclass Mine(Closed): pass") == ["Mine"]
+    assert find("from raft.errors import RaftError\nclass Mine(RaftError): pass") == []
+    assert [name for file in compiled() for name in find(file.read_text())] == []
 
 
 def dropped_defaults(source: str, protocols: Container[str]) -> list[str]:

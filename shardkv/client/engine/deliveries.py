@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardkv.client.engine.operation import Pending, Session, ShardSessions, consume_exception
 from shardkv.client.engine.operations import Operations
@@ -24,14 +25,17 @@ PersistId = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Persists a write's session ID and sequence number. The future resolves when they are durable."""
 
 
+@mypyc_attr(native_class=False)
 class Superseded(ShardKVError):
     """The same client has written the key since, so this write is obsolete."""
 
 
+@mypyc_attr(native_class=False)
 class DeliveryCanceled(ShardKVError):
     """The owner has stopped the delivery."""
 
 
+@mypyc_attr(native_class=False)
 class OutcomeExpired(ShardKVError):
     """The group cannot report the outcome. The write may have been applied, but will not be now."""
 

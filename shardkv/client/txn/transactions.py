@@ -42,6 +42,7 @@ from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Row
 
 
+@mypyc_attr(native_class=False)
 class _Replan(ShardKVError):
     """The single command was not applied and never will be, so a coordinator may take over."""
 
