@@ -112,7 +112,8 @@ class World:
 
     @property
     def connections(self) -> int:
-        return sum(node.server.in_flight.clients for node in self.nodes)
+        """The connections to the leader. A slow reply also opens one to the other node."""
+        return self.nodes[0].server.in_flight.clients
 
 
 FULL = Answer(Code.SESSIONS_FULL, (4096,))

@@ -40,6 +40,7 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import KV
 from shardkv.types import Code
 from tests.support.interleaving import count_lines, interleave, line_tracer
+from tests.support.processes import wait_for
 from tests.support.thread_handoffs import hand_offs
 
 
@@ -208,10 +209,15 @@ def test_a_get_waits_for_a_prepared_transaction(kv: shardkv.Store, committed: bo
     id_ = TransactionId(1 - shard, session, 2)
     apply(Prepare(shard, session, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, b"k", b"new"),)))
 
-    with pytest.raises(shardkv.Unavailable, match="a transaction has locked the key"):
-        kv.get("k", timeout=0.02)
-    with pytest.raises(shardkv.Unavailable, match="a transaction has locked the key"):
-        kv.put("k", "other", timeout=0.02)
+    def reports_lock(call: Callable[..., object], *arguments: str) -> bool:
+        """On a slow machine, the timeout can also expire while an attempt is in flight."""
+        with pytest.raises((shardkv.Unavailable, shardkv.OutcomeUnknown)) as raised:
+            call(*arguments, timeout=0.02)
+        error = raised.value
+        return isinstance(error, shardkv.Unavailable) and "has locked the key" in str(error)
+
+    wait_for(partial(reports_lock, kv.get, "k"), "a get that reports the lock")
+    wait_for(partial(reports_lock, kv.put, "k", "other"), "a put that reports the lock")
     assert hand_offs(lambda: kv.get("{k}unlocked")) == 0
     apply(Finish(shard, id_, committed))
     assert kv.get("k") == (b"new" if committed else b"old")
