@@ -22,7 +22,7 @@ import click
 
 from shardkv.cli import supervisor
 from shardkv.settings.sources import environment
-from shardkv.util.text import shown
+from shardkv.util.text import shown_path
 
 POLL_SECONDS: Final = 0.25
 """Interval between checks of the program's deadline."""
@@ -89,7 +89,7 @@ async def run_while(
     if result[0] == b"refused":
         number = int(result[1])
         why = os.strerror(number)
-        click.echo(f"shardkv: cannot run {shown(os.fsencode(command[0]))}: {why}", err=True)
+        click.echo(f"shardkv: cannot run {shown_path(command[0])}: {why}", err=True)
         return EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
     return int(result[1]) if result[0] == b"ended" else None
 

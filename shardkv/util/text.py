@@ -24,7 +24,7 @@ def shown(value: str | bytes | PathLike[str], characters_max: int = SHOWN_CHARAC
 
     Printable text is unchanged. Invalid UTF-8, and control and format characters that a terminal or
     log viewer could interpret (such as ESC and right-to-left overrides), become escapes like `\\n`,
-    `\\x1b` or `\\u202e`.
+    `\\x1b` or `\\u202e`. A `Path` is truncated as by `shown_path`, whatever `characters_max` is.
     """
     if isinstance(value, PathLike):
         return shown_path(fspath(value))

@@ -102,6 +102,8 @@ def test_child_command_options_require_a_double_dash(cluster: Cluster) -> None:
     said = [cluster.cli("lock", "dashes", "--", what) for what in ("no such thing", "/etc/passwd")]
     assert [one.status for one in said] == [127, 126]
     assert "cannot run no such thing: No such file" in said[0].err
+    long_path = cluster.cli("lock", "dashes", "--", "directory/" * 40 + "missing")
+    assert "directory/missing: No such file" in long_path.err
 
 
 @pytest.mark.parametrize(("script", "status"), some([("exit 7", 7), ("kill -9 $$", 137)]))
