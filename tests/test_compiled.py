@@ -165,8 +165,8 @@ def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
     assert forbidden_subclasses(modules, compiled_modules()) == []
 
 
-def native_errors_with_interpreted_bases(source: str, compiled: Container[str]) -> list[str]:
-    """Name the exceptions that need `@mypyc_attr(native_class=False)` and lack it.
+def native_classes_with_interpreted_bases(source: str, compiled: Container[str]) -> list[str]:
+    """Name the classes that need `@mypyc_attr(native_class=False)` and lack it.
 
     A native class keeps its attributes where an interpreted base keeps its weak references, so
     setting any attribute makes the garbage collector crash.
@@ -176,7 +176,7 @@ def native_errors_with_interpreted_bases(source: str, compiled: Container[str]) 
         alias.asname or alias.name
         for node in ast.walk(tree)
         if isinstance(node, ast.ImportFrom) and node.module not in compiled
-        if str(node.module).endswith("errors")
+        if str(node.module).partition(".")[0] in MAY_IMPORT
         for alias in node.names
     }
     return [
@@ -189,10 +189,11 @@ def native_errors_with_interpreted_bases(source: str, compiled: Container[str]) 
 
 
 @pytest.mark.slow
-def test_no_native_error_has_an_interpreted_base() -> None:
-    find = partial(native_errors_with_interpreted_bases, compiled=compiled_modules())
+def test_no_native_class_has_an_interpreted_base() -> None:
+    find = partial(native_classes_with_interpreted_bases, compiled=compiled_modules())
 
     assert find("from shardkv.errors import Closed\nclass Mine(Closed): pass") == ["Mine"]
+    assert find("from shardkv.cli.request import Request\nclass Mine(Request): pass") == ["Mine"]
     assert find("from raft.errors import RaftError\nclass Mine(RaftError): pass") == []
     assert [name for file in compiled() for name in find(file.read_text())] == []
 

@@ -25,17 +25,17 @@ PersistId = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Persists a write's session ID and sequence number. The future resolves when they are durable."""
 
 
-@mypyc_attr(native_class=False)
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
 class Superseded(ShardKVError):
     """The same client has written the key since, so this write is obsolete."""
 
 
-@mypyc_attr(native_class=False)
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
 class DeliveryCanceled(ShardKVError):
     """The owner has stopped the delivery."""
 
 
-@mypyc_attr(native_class=False)
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
 class OutcomeExpired(ShardKVError):
     """The group cannot report the outcome. The write may have been applied, but will not be now."""
 

@@ -42,7 +42,7 @@ from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Row
 
 
-@mypyc_attr(native_class=False)
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
 class _Replan(ShardKVError):
     """The single command was not applied and never will be, so a coordinator may take over."""
 
