@@ -156,10 +156,10 @@ traces: $(DEV_STAMP)  ## regenerate the golden Raft traces; review the diff afte
 	UPDATE_TRACES=1 $(BIN)/python -m pytest -q tests/raft/test_traces.py
 
 scorecard: $(DEV_STAMP)  ## run the mutation tests and update tests/scorecard/README.md
-	timeout --kill-after=10 1800 $(BIN)/python -m tests.scorecard.run --write tests/scorecard/README.md
+	timeout --kill-after=10 $(RELEASE_SECONDS_MAX) $(BIN)/python -m tests.scorecard.run --write tests/scorecard/README.md
 
 scorecard-check: $(DEV_STAMP)  ## run the mutation tests without updating the report
-	timeout --kill-after=10 1800 $(BIN)/python -m tests.scorecard.run
+	timeout --kill-after=10 $(RELEASE_SECONDS_MAX) $(BIN)/python -m tests.scorecard.run
 
 config: $(STAMP)  ## regenerate config.example.yaml from the settings table
 	$(BIN)/python -m shardkv.settings.sources > config.example.yaml.new
