@@ -192,7 +192,9 @@ class StallGenerator(CallGenerator):
         for _ in range(rng.choice([2, 4, 6])):
             choice = rng.random()
             if job == "move_shard" and choice < 0.25:
-                yield Step.of(self._write_at_level(key))
+                # The second client rarely writes, so it may have to open a session in the shard.
+                call = self._write_at_level(key)
+                yield Step.of(call._replace(via="python2") if choice < 0.1 else call)
             else:
                 yield Step.of(self._range_call(key=key) if choice > 0.8 else self._disturbance(key))
             if rng.random() < 0.3:
