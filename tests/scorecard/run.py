@@ -14,6 +14,7 @@ as the cause of a failure, run the row alone with `--only`.
 
 import argparse
 import logging
+import math
 import sys
 import time
 import traceback
@@ -229,7 +230,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", default=None, metavar="ID", help="run only these")
     parser.add_argument("--write", type=Path, default=None, metavar="FILE")
     parser.add_argument(
-        "--minutes", type=float, default=25.0, help="start no new row after this many minutes"
+        "--minutes", type=float, default=math.inf, help="start no new row after this many minutes"
     )
     args = parser.parse_args()
     logging.disable(logging.CRITICAL)

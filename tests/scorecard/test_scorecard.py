@@ -127,6 +127,16 @@ def test_a_row_is_caught(id_: str) -> None:
     assert " caught by " in str(result)
 
 
+@pytest.mark.release
+def test_the_command_runs_a_named_test() -> None:
+    """Unlike this process, the command imports the support modules before pytest starts."""
+    command = [sys.executable, "-m", "tests.scorecard.run", "--only", "A26"]
+
+    output = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True)
+
+    assert "caught by a named test" in output
+
+
 def test_undetected_mutation_is_reported_as_not_caught() -> None:
     row = Row("X01", "nothing at all", lambda patch: None, ("R1",), TABLE["B13"].trials)
 

@@ -5,6 +5,7 @@ state machines and coordinator without a network or Raft.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import pytest
@@ -398,10 +399,10 @@ def transfers() -> Iterator[Trial]:
 
 
 def backups() -> Iterator[Trial]:
-    for seed in range(6):
-        yield Trial(
-            f"backups, seed {seed}", lambda s=seed: _quietly(simulated_backups.take_backups, s, 20)
-        )
+    """Yield runs with delays, which widen the gap between the groups' snapshots."""
+    take = partial(simulated_backups.take_backups, backups=20, faults=("delay",))
+    for seed in range(SEEDS):
+        yield Trial(f"backups, seed {seed}", partial(_quietly, take, seed))
 
 
 def never_resolve(patch: pytest.MonkeyPatch) -> None:

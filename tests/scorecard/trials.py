@@ -179,8 +179,10 @@ def _run_test(name: str) -> None:
     failures = _FailureRecorder()
     state, out = random.getstate(), io.StringIO()
     options: Sequence[str] = ("-q", "-x", "-m", "", "-p", "no:cacheprovider", "-p", "no:xdist")
+    # The scorecard has already imported support modules that `conftest.py` asks pytest to rewrite.
+    allow_imported = "-Wignore::pytest.PytestAssertRewriteWarning"
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(out):
-        code = pytest.main([name, *options], plugins=[failures])
+        code = pytest.main([name, *options, allow_imported], plugins=[failures])
     random.setstate(state)
     if failures.first:
         raise TestFailed(failures.first)

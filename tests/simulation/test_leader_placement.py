@@ -62,16 +62,17 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
     return led.total() == len(cluster.placement) and str(home.name) not in led
 
 
-@pytest.mark.smoke("0")
+@pytest.mark.smoke("0-pause")
 @pytest.mark.slow
+@pytest.mark.parametrize("fault", [SimNode.pause, SimNode.crash])
 @pytest.mark.parametrize("seed", some(range(6)))
-def test_groups_fail_over_to_the_same_node(seed: int) -> None:
-    """The groups fail over together, so the last one has a leader as soon as the first."""
+def test_groups_fail_over_to_the_same_node(seed: int, fault: Callable[[SimNode], None]) -> None:
+    """The followers detect a crash early, but wait for their election timeout after a pause."""
 
     async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
         home = cluster.nodes["n1"]
         assert leader_counts(cluster) == {"n1": len(cluster.placement)}
-        home.crash()
+        fault(home)
 
         took = await until(lambda: is_led_elsewhere(cluster, home), 3.0, "all are led again")
 
@@ -79,6 +80,7 @@ def test_groups_fail_over_to_the_same_node(seed: int) -> None:
             "leaders may scatter only after a split vote"
         )
         await write(clerk, 50)
+        home.resume()
 
     run_scenario(seed, scenario)
 
