@@ -56,6 +56,7 @@ def use_small_pages(patch: pytest.MonkeyPatch) -> None:
     use_tiny_segments(patch)
     for module, name, value in (
         (listing, "PAGE_ROWS_MAX", 2),
+        (listing, "LIST_ROWS_MAX", 2),
         (blocking, "ROWS_PER_FETCH", 3),
         (ranges, "COUNT_KEYS_MAX", 2),
         (size_scan, "STEP_ROWS_MAX", 2),
