@@ -408,7 +408,7 @@ def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(
         await until(lambda: got and got[-1] == 4)
 
         assert got == [len(frame)] * sent + [4]
-        assert channel.queued_bytes == 0
+        await until(lambda: channel.queued_bytes == 0)  # a write can return after its delivery
 
     run_scenario(scenario)
 

@@ -50,7 +50,7 @@ def test_frames_arrive_in_the_order_sent(go: Run) -> None:
             await until(lambda: len(got) == len(frames))
 
             assert got == frames
-            assert channel.queued_bytes == 0
+            await until(lambda: channel.queued_bytes == 0)  # a write can return after its delivery
 
     go(scenario())
 
@@ -255,6 +255,8 @@ def test_handler_exception_drops_only_that_frame(
                 me.channel(peer.address).send(frame)
             await until(lambda: got == [b"1", b"2"])
             assert peer.frames == {"sent": 0, "dropped": 0, "received": 3, "failed": 1}
+            # The sender counts frames when their write returns, which can be after their delivery.
+            await until(lambda: me.channel(peer.address).queued_bytes == 0)
             assert me.frames == {"sent": 3, "dropped": 0}
 
     with caplog.at_level(logging.ERROR):
