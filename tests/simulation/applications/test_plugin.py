@@ -175,9 +175,10 @@ def spin(kv):
     while True:
         pass
 
-@pytest.mark.timeout(2)
+@pytest.mark.timeout(600, method="signal")
 def test_timeout(shardkv_sim):
-    shardkv_sim.run(spin)
+    # Shorten pytest-timeout's timer only now, so that it cannot expire during a slow setup.
+    shardkv_sim.run(lambda kv: spin(signal.setitimer(signal.ITIMER_REAL, 0.1)))
 
 def test_interrupt(shardkv_sim):
     shardkv_sim.run(lambda kv: spin(os.kill(os.getpid(), signal.SIGINT)))
