@@ -115,7 +115,12 @@ def test_port_without_a_reserve_keeps_room_for_peers():
     run(scenario())
 
 
-def test_longest_idle_channel_is_closed_first_and_reconnects():
+def test_longest_idle_channel_is_closed_first_and_reconnects(monkeypatch):
+    # The port skips a connection on which data is still moving. gRPC's pings and TCP's delayed
+    # acknowledgments would then decide the order, so every connection counts as quiet here.
+    monkeypatch.setattr(connections, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr("labrpc.grpc.accepted_sockets.unacked_data", lambda _: None)
+
     async def scenario():
         async with serving() as port:
             channels = [await port.channel() for _ in range(4)]
