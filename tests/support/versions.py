@@ -44,6 +44,8 @@ RELEASE_0_5 = "3f51a0982ca0f9e1c2589a04b3e99de9541d5fda"
 """0.5.0, the first release with automatic rebalancing."""
 RELEASE_0_6 = "65d81908dc81bdb55fef16f2550a19decc708c4f"
 """0.6.0, the first release with continuous backups, read leases and write quorums."""
+RELEASE_0_7 = "c55e926eae7398af4bf11e4ab0abd1543209b105"
+"""0.7.0, the first release whose backups record their ancestry."""
 RELEASES = {
     "0.1.0": FIRST,
     "0.2.0": BEFORE_USERS,
@@ -52,6 +54,7 @@ RELEASES = {
     "0.4.0": RELEASE_0_4,
     "0.5.0": RELEASE_0_5,
     "0.6.0": RELEASE_0_6,
+    "0.7.0": RELEASE_0_7,
 }
 """The commit of each released version. A `+` suffix tells commits of one version apart."""
 
