@@ -111,6 +111,10 @@ class DataInUse(RaftError):
     """The directory is already open. The process exits with status 5 and changes nothing."""
 
 
+class BindingMissing(RaftError):
+    """No LevelDB binding can be imported. The installation is at fault, not the data."""
+
+
 class StorageFailed(RaftError):
     """A write, fsync or verified read failed. No operation on this handle may be retried.
 

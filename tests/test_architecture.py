@@ -21,7 +21,8 @@ from tests.support.source_tree import LAYERS, MAY_IMPORT, sources
 ROOT: Final = Path(__file__).parents[1]
 
 ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
-    "plyvel": ("raft/disk/leveldb*.py",),
+    "plyvel": ("raft/disk/leveldb_binding.py",),
+    "plyvel_next": ("raft/disk/leveldb_binding.py",),
     "grpc": ("labrpc/grpc/*",),
     "grpc_health": ("labrpc/grpc/*",),
     "grpc_reflection": ("labrpc/grpc/*",),

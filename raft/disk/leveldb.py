@@ -1,7 +1,7 @@
 """The LevelDB adapter, with workarounds for observed data loss, crashes and slowdowns.
 
-`leveldb_files.py`, `leveldb_reclaim.py` and `leveldb_space.py` contain further workarounds. Only
-these modules and `leveldb_rows.py` import plyvel.
+`leveldb_files.py`, `leveldb_reclaim.py` and `leveldb_space.py` contain further workarounds. They
+apply to both bindings (`leveldb_binding.py`).
 
 Data loss:
 
@@ -41,9 +41,7 @@ from math import inf
 from pathlib import Path
 from sys import maxsize
 from time import perf_counter, sleep, thread_time
-from typing import Final, NoReturn
-
-import plyvel
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from raft import file_checks
 from raft.disk.delete_runs import is_cleanup_batch
@@ -55,6 +53,7 @@ from raft.disk.large_values import (
     RecentValueFiles,
     ValueDamaged,
 )
+from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_files import (
     INFO_LOG,
     LOCK_FILE,
@@ -94,6 +93,9 @@ from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
 from raft.errors import DataUnusable, StorageFailed, Unavailable
 from raft.histogram import Histogram
 from raft.ports import LazyWrite, Write
+
+if TYPE_CHECKING:
+    from raft.disk.leveldb_binding import RawIterator
 
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
@@ -157,7 +159,7 @@ class LevelDB:
         self._lock_fd = lock_fd
         self._on_failure = on_failure
         self._failed: BaseException | None = None
-        self._db = plyvel.DB(
+        self._db = binding().open_database(
             os.fspath(path),
             create_if_missing=create,
             error_if_exists=create,
@@ -185,7 +187,7 @@ class LevelDB:
             raise
         self._shared_get: Callable[[bytes], bytes | None] | None
         self._shared_get = partial(self._db.get, verify_checksums=True)
-        self._reader: plyvel.RawIterator | None = None
+        self._reader: RawIterator | None = None
         self._reader_timer: asyncio.TimerHandle | None = None
         self._reader_from = inf if options.bloom_filter_bits else 0.0
         """Until this time, point reads use `DB.get`. Iterators do not use Bloom filters."""
@@ -310,6 +312,7 @@ class LevelDB:
         trust_log: bool = True,
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
+        binding()  # if it is missing, fail before locking or moving any file
         lock_fd = lock_file(path / LOCK_FILE)
         source, sink = (None, written) if trust_log else (written, None)
         try:
@@ -320,12 +323,12 @@ class LevelDB:
                 return opened
             try:
                 return cls(path, options, lock_fd, on_failure, create, source, sink)
-            except plyvel.CorruptionError as damage:
+            except binding().CorruptionError as damage:
                 if create:
                     raise
                 with truncate_torn_tail(path, damage):
                     return cls(path, options, lock_fd, on_failure, create, source, sink)
-        except (plyvel.Error, OSError) as error:
+        except (binding().Error, OSError) as error:
             release_lock(lock_fd)
             reason = open_files_hint(error) or (
                 "Check free space and write permissions. If files are damaged or missing: "
@@ -364,7 +367,7 @@ class LevelDB:
                 return self._large.read(value) if value >= REFERENCE_PREFIX else value
             if perf_counter() - started > SLOW_MISS_SECONDS:
                 self._check_slow_miss(rows, key)
-        except (plyvel.Error, ValueDamaged) as error:
+        except (binding().Error, ValueDamaged) as error:
             self._fail(error)
         return None
 
@@ -380,13 +383,13 @@ class LevelDB:
             return value
         try:
             value = REFERENCE_PREFIX if self._shared_get is None else self._shared_get(key)
-        except plyvel.Error as error:
+        except binding().Error as error:
             raise Unavailable(error_text(error)) from error
         if value is not None and value.startswith(REFERENCE_PREFIX):
             raise Unavailable("the value is in a file, or the database is closed")
         return value
 
-    def _check_slow_miss(self, rows: "plyvel.RawIterator", key: bytes) -> None:
+    def _check_slow_miss(self, rows: "RawIterator", key: bytes) -> None:
         """Check whether a slow miss was caused by tombstones, and if so, use `DB.get` for a while.
 
         The thread may only have been preempted or waiting for the disk, so the seek is timed again.
@@ -397,7 +400,7 @@ class LevelDB:
         if took > SLOW_MISS_SECONDS:
             self._reader_from = started + took / MISS_FRACTION_MAX
 
-    def _open_reader(self) -> "plyvel.RawIterator":
+    def _open_reader(self) -> "RawIterator":
         """Open an iterator over LevelDB's current contents.
 
         It does not see later writes, so it must be closed as soon as more rows have moved from the
@@ -472,7 +475,7 @@ class LevelDB:
                     found.append(head)
             finally:
                 raw.close()
-        except (plyvel.Error, ValueDamaged) as error:
+        except (binding().Error, ValueDamaged) as error:
             self._fail(error)
         self.space.record_scan(started, ranges, found, skip)
         self._prepare_scan()  # only now, or the writer thread would take the GIL after every row

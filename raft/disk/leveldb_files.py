@@ -35,8 +35,6 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
-import plyvel
-
 from raft import file_checks
 from raft.disk.preallocation import newest_wal
 from raft.disk.process import describe_lock_holder, error_text, register_lock, sync_directory
@@ -110,7 +108,7 @@ def set_wal_aside(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def truncate_torn_tail(path: Path, damage: "plyvel.CorruptionError") -> Iterator[None]:
+def truncate_torn_tail(path: Path, damage: Exception) -> Iterator[None]:
     """Truncate the WAL's last record for the duration of the context, if it is torn.
 
     The truncation is kept if the block succeeds, meaning that the database opened without the

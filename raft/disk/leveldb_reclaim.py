@@ -14,15 +14,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Final
-
-import plyvel
+from typing import TYPE_CHECKING, Final
 
 from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
 from raft.disk.range_splitting import split_range
 from raft.disk.worker import Job, Worker
 from raft.ports import LazyWrite
+
+if TYPE_CHECKING:
+    from raft.disk.leveldb_binding import DB
 
 log = logging.getLogger("raft.disk.leveldb")
 
@@ -51,7 +52,7 @@ class Reclaimer:
     def __init__(
         self,
         path: Path,
-        db: "plyvel.DB",
+        db: "DB",
         writer: Worker,
         submit_buffer: Callable[[], None],
         guarded: Callable[[Job], None],

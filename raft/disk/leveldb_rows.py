@@ -2,16 +2,18 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, NoReturn
-
-import plyvel
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from raft.disk.large_values import INDEX_PREFIX, LargeValues, ValueDamaged
+from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text
 from raft.disk.range_heads import RangeHead
 from raft.disk.records import REJOIN_ADVICE
 from raft.disk.write_buffer import MISSING, Batch, find_in_batches, merge_writes, writes_in_batches
 from raft.errors import DataUnusable
+
+if TYPE_CHECKING:
+    from raft.disk.leveldb_binding import DB, RawIterator, RowIterator, Snapshot
 
 OnError = Callable[[BaseException], NoReturn]
 KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
@@ -19,7 +21,7 @@ KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
 
 
 def rows_between(
-    db: "plyvel.DB | plyvel.Snapshot",
+    db: "DB | Snapshot",
     lo: bytes,
     hi: bytes,
     *,
@@ -35,12 +37,12 @@ def rows_between(
             return large.resolve_rows(_scan_backward(raw, lo, hi, fail), fail)
         rows = db.iterator(start=lo, verify_checksums=True, fill_cache=fill_cache)
         return large.resolve_rows(_scan_forward(rows, raw, lo, hi, fail), fail)
-    except plyvel.Error as error:
+    except binding().Error as error:
         fail(error)
 
 
 def _scan_forward(
-    rows: "plyvel.Iterator", raw: "plyvel.RawIterator", lo: bytes, hi: bytes, fail: OnError
+    rows: "RowIterator", raw: "RawIterator", lo: bytes, hi: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in key order, and fail if any cannot be read.
 
@@ -56,14 +58,14 @@ def _scan_forward(
                 return
             yield row
         raw.seek(lo if last is None else last + b"\0")
-    except plyvel.Error as error:
+    except binding().Error as error:
         fail(error)
     finally:
         rows.close()
         raw.close()
 
 
-def rows_from(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+def rows_from(raw: "RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in key order from a raw iterator, which stays open for the caller to reuse."""
     raw.seek(lo)
     while raw.valid() and (row := raw.item())[0] < hi:
@@ -71,7 +73,7 @@ def rows_from(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple
         raw.next()
 
 
-def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
+def index_rows(db: "DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
     """Yield all index rows of large values.
 
     A file without an index row is deleted, so none may be skipped. This therefore uses a raw
@@ -83,7 +85,7 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
     raw = db.raw_iterator(verify_checksums=True)
     try:
         yield from rows_from(raw, INDEX_PREFIX, KEYSPACE_END)
-    except plyvel.CorruptionError as damage:
+    except binding().CorruptionError as damage:
         raise DataUnusable(
             f"{path}: the index of large values is damaged: {error_text(damage)}. No file was "
             f"changed. {REJOIN_ADVICE}"
@@ -93,7 +95,7 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
 
 
 def read_head(
-    raw: "plyvel.RawIterator", lo: bytes, hi: bytes, rows_max: int, bytes_max: int, skip: int
+    raw: "RawIterator", lo: bytes, hi: bytes, rows_max: int, bytes_max: int, skip: int
 ) -> RangeHead:
     """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
     rows: list[tuple[bytes, bytes]] = []
@@ -113,7 +115,7 @@ def read_head(
 
 
 def _scan_backward(
-    raw: "plyvel.RawIterator", lo: bytes, hi: bytes, fail: OnError
+    raw: "RawIterator", lo: bytes, hi: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield rows in descending key order.
 
@@ -129,7 +131,7 @@ def _scan_backward(
         while raw.valid() and (row := raw.item())[0] >= lo:
             yield row
             raw.prev()
-    except plyvel.Error as error:
+    except binding().Error as error:
         fail(error)
     finally:
         raw.close()
@@ -140,7 +142,7 @@ class LevelDBSnapshot:
 
     def __init__(
         self,
-        snapshot: "plyvel.Snapshot",
+        snapshot: "Snapshot",
         batches: Sequence[Batch],
         fail: OnError,
         on_close: Callable[[], None],
@@ -157,7 +159,7 @@ class LevelDBSnapshot:
         try:
             stored: bytes | None = self._snapshot.get(key, None, verify_checksums=True)
             return stored if stored is None else self._large.read(stored)
-        except (plyvel.Error, ValueDamaged) as error:
+        except (binding().Error, ValueDamaged) as error:
             self._fail(error)
 
     def range(

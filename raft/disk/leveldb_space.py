@@ -11,9 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from time import thread_time
-from typing import Final, NamedTuple, TypeVar
-
-import plyvel
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from raft import file_checks
 from raft.disk import dead_space
@@ -26,6 +24,9 @@ from raft.disk.leveldb_rows import KEYSPACE_END, rows_from
 from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.worker import Job, Worker, resolve_future
 from raft.errors import RaftError
+
+if TYPE_CHECKING:
+    from raft.disk.leveldb_binding import DB, RawIterator
 
 SPARE_BYTES: Final = 16 * MIB
 """Free space that a compaction leaves for the writes that arrive while it runs."""
@@ -59,7 +60,7 @@ class DatabaseParts(NamedTuple):
 
     path: Path
     options: LevelDBOptions
-    db: "plyvel.DB"
+    db: "DB"
     large: LargeValues
     writer: Worker
     reclaimer: Reclaimer
@@ -285,7 +286,7 @@ def _defer_if_missing(missing_bytes: int) -> None:
         )
 
 
-def _scan_next_range(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:
+def _scan_next_range(raw: "RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:
     """Yield the rows of a range that follows the iterator's previous range.
 
     The iterator never seeks backward, so it skips a long run of tombstones only once.

@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from labrpc.errors import AddressInUse, CannotListen, Refused, RpcError, Unknown
-from raft.errors import DataInUse, DataUnusable, StorageFailed
+from raft.errors import BindingMissing, DataInUse, DataUnusable, StorageFailed
 from shardctrler.errors import NoSuchConfig, ShardCtrlerError
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardkv.errors import (
@@ -73,7 +73,7 @@ def report_for(error: BaseException) -> ErrorReport:
     match error:
         case Failure():
             return ErrorReport(error.status, error.code, str(error), error.hint)
-        case ConfigError():
+        case ConfigError() | BindingMissing():
             return ErrorReport(Exit.USAGE, name, str(error))
         case NotEnoughReplicas():
             hint = "do not repeat the write; `shardkv status` shows the replicas"

@@ -384,8 +384,15 @@ def _print_failure(failure: "ErrorReport", command: str, arguments: Sequence[str
 
 @click.command(epilog="Example: shardkv version")
 def version() -> None:
-    """Print the version."""
-    click.echo(f"shardkv {__version__}")
+    """Print the version, and name the LevelDB binding on standard error."""
+    from raft.disk.leveldb_binding import binding
+    from raft.errors import BindingMissing
+
+    click.echo(f"shardkv {__version__}")  # Scripts parse standard output, so it has only this line.
+    try:
+        click.echo(f"storage: {binding()}", err=True)
+    except BindingMissing as error:
+        click.echo(f"storage: none; {error}", err=True)
 
 
 @click.command(

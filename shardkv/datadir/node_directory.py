@@ -36,6 +36,7 @@ from typing import Final
 from raft import file_checks
 from raft.disk.large_values import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
+from raft.disk.leveldb_binding import binding
 from raft.disk.log_store import LogStore
 from raft.disk.process import (
     OnFailure,
@@ -179,7 +180,9 @@ def create(
     Raises:
         ConfigError: The path is a mount point.
         DataUnusable: The directory is not empty and was left unchanged, or it cannot be created.
+        BindingMissing: LevelDB is not installed. Nothing was created.
     """
+    binding()
     reject_mount_point(directory)
     with location_check.as_data_unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)

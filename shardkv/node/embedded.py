@@ -29,7 +29,7 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.records import REJOIN_ADVICE, NodeIdentity
-from raft.errors import DataInUse, StorageFailed
+from raft.errors import BindingMissing, DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
@@ -100,6 +100,7 @@ async def open_store(
         DataUnusable: The directory contains something else, or the data is damaged. Nothing was
             changed.
         InvalidArgument: The number of shards is out of range or does not match the store.
+        ImportError: The store is on disk, and no LevelDB binding is installed.
     """
     if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
         raise InvalidArgument(f"shards must be between 1 and {SHARDS_MAX}, not {shards!r:.40}")
@@ -118,6 +119,8 @@ async def open_store(
             yield clerk
     except (raft.errors.DataUnusable, table.ConfigError) as error:
         raise DataUnusable(_storage_error_message(error)) from error
+    except BindingMissing as error:
+        raise ImportError(str(error)) from error
 
 
 def directory_of(path: str | PathLike[str]) -> Path | None:

@@ -31,7 +31,8 @@ BEGIN = "import sys, shardkv.diagnosis.missing_nodes as w; w.GRACE_SECONDS = 60\
 END = "print('', *sys.modules, sep='\\n')"
 
 UNWANTED = (
-    *("grpc", "ruamel", "rich", "plyvel", "difflib", "statistics", "importlib.resources"),
+    *("grpc", "ruamel", "rich", "difflib", "statistics", "importlib.resources"),
+    *("plyvel", "plyvel_next"),
     *("raft.core", "raft.disk", "labrpc.grpc.server.server", "labrpc.grpc.server.kv"),
     *("shardkv.node", "shardkv.group.server", "shardkv.group.statemachine", "shardkv.redis"),
     *("shardkv.settings.table", "shardkv.protocol.admin", "shardkv.diagnosis.survey"),

@@ -1,6 +1,5 @@
 """Scorecard rows for reads, leadership transfer, membership, disks and frames in one group."""
 
-import types
 from typing import Any
 
 import pytest
@@ -91,13 +90,13 @@ def retry_a_failed_write(patch: Patch) -> None:
 
 
 def leveldb_with(patch: Patch, **overrides: Any) -> None:
-    real = leveldb.plyvel.DB
+    real = leveldb.binding().open_database
 
     def open_db(*args: Any, **options: Any) -> Any:
         return real(*args, **{**options, **overrides})
 
-    shim = types.SimpleNamespace(**{**vars(leveldb.plyvel), "DB": open_db})
-    patch.setattr(leveldb, "plyvel", shim)
+    shim = leveldb.binding()._replace(open_database=open_db)
+    patch.setattr(leveldb, "binding", lambda: shim)
 
 
 def create_missing_database(patch: Patch) -> None:
@@ -115,7 +114,7 @@ def create_missing_database(patch: Patch) -> None:
 
 def skip_checksums(patch: Patch) -> None:
     """Reads return the bytes in the tables without verifying their checksums."""
-    real = leveldb.plyvel.DB
+    real = leveldb.binding().open_database
 
     class Unverified:
         def __init__(self, *args: Any, **options: Any) -> None:
@@ -131,8 +130,8 @@ def skip_checksums(patch: Patch) -> None:
 
             return call
 
-    shim = types.SimpleNamespace(**{**vars(leveldb.plyvel), "DB": Unverified})
-    patch.setattr(leveldb, "plyvel", shim)
+    shim = leveldb.binding()._replace(open_database=Unverified)
+    patch.setattr(leveldb, "binding", lambda: shim)
 
 
 def forget_tombstones(patch: Patch) -> None:

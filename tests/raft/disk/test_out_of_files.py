@@ -6,17 +6,20 @@ import os
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 
-import plyvel
 import pytest
 
 from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_binding import MODULES, binding
 from raft.disk.process import open_files_hint
 from raft.disk.records import REJOIN_ADVICE
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataUnusable, OutOfFiles
+
+LevelDBIOError = import_module(MODULES[binding().name]).IOError
 
 
 @contextmanager
@@ -42,8 +45,8 @@ def no_file_left() -> Iterator[None]:
     [
         (OSError(errno.EMFILE, "Too many open files"), "This process reached its limit"),
         (OSError(errno.ENFILE, "Too many open files in system"), "system-wide limit on open files"),
-        (plyvel.IOError(b"IO error: /d/000012.log: Too many open files"), "LimitNOFILE"),
-        (plyvel.IOError(b"IO error: Too many open files in system"), "system-wide limit"),
+        (LevelDBIOError(b"IO error: /d/000012.log: Too many open files"), "LimitNOFILE"),
+        (LevelDBIOError(b"IO error: Too many open files in system"), "system-wide limit"),
         (OSError(errno.EIO, "Input/output error"), None),
         (OSError(errno.ENOSPC, "No space left on device"), None),
     ],

@@ -14,15 +14,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import grpc
-import plyvel
 import pytest
 
 import shardkv
 from labrpc.grpc import kv_pb2 as kv
+from raft.disk import leveldb_binding
 from shardkv.datadir import node_directory
 from shardkv.datadir.disk_space import BALLAST_FILE, DiskUsage
 from shardkv.node.error_types import error_type
@@ -174,15 +175,20 @@ def covers(*settings: str) -> Callable[[Any], Any]:
 @contextmanager
 def opened_databases() -> Iterator[dict[str, dict[str, Any]]]:
     """Record the latest options of each LevelDB database, by the name of its directory."""
-    opened, real = {}, plyvel.DB
+    module = import_module(leveldb_binding.MODULES[leveldb_binding.binding().name])
+    opened, real = {}, module.DB
 
     def record(path: Any, **options: Any) -> Any:
         opened[Path(os.fsdecode(path)).name] = options
         return real(path, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plyvel, "DB", record)
-        yield opened
+        patch.setattr(module, "DB", record)
+        leveldb_binding.binding.cache_clear()
+        try:
+            yield opened
+        finally:
+            leveldb_binding.binding.cache_clear()
 
 
 @contextmanager
