@@ -3,12 +3,13 @@
 # node writes only to /var/lib/shardkv, so run it with a read-only root filesystem.
 
 FROM python:3.12-slim-bookworm AS build
-# mypyc needs a C compiler. plyvel has wheels only for x86-64; elsewhere it needs a C++ compiler and
-# LevelDB's headers. Package versions are not pinned because Debian removes old ones.
+# mypyc needs a C compiler. The LevelDB binding is a wheel on x86-64 and Arm64; elsewhere it needs a C++
+# compiler and LevelDB's headers. Package versions are not pinned because Debian removes old ones.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
-    && { test "$(uname -m)" = x86_64 || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
+    && { test "$(uname -m)" = x86_64 || test "$(uname -m)" = aarch64 \
+         || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
 WORKDIR /src
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY tools tools
@@ -32,12 +33,13 @@ FROM python:3.12-slim-bookworm
 LABEL org.opencontainers.image.title="shardkv" \
       org.opencontainers.image.description="A sharded, replicated key/value store"
 # hadolint ignore=DL3008
-RUN test "$(uname -m)" = x86_64 || { apt-get update \
+RUN test "$(uname -m)" = x86_64 || test "$(uname -m)" = aarch64 || { apt-get update \
     && apt-get install --yes --no-install-recommends libleveldb1d \
     && rm -rf /var/lib/apt/lists/*; }
 RUN mkdir --mode=0750 /var/lib/shardkv \
     && chown 65532:65532 /var/lib/shardkv
 COPY --from=build /opt/shardkv /opt/shardkv
+RUN /opt/shardkv/bin/python -I -B -c 'from raft.disk.leveldb_binding import binding; print(binding())'
 ENV PATH=/opt/shardkv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \

@@ -38,8 +38,8 @@ ARM = "aarch64-linux-gnu"
         pytest.param(python("a", implementation="PyPy"), python("b"), id="not CPython"),
         pytest.param(python("a", missing_modules=["ensurepip"]), python("b", 13), id="no pip"),
         pytest.param(
-            python("a", 13, compiler="absent-compiler"),
-            python("b", 12, has_headers=False, compiler="absent-compiler"),
+            python("a", 11, platform="darwin", compiler="absent-compiler"),
+            python("b", 14, platform="darwin", has_headers=False, compiler="absent-compiler"),
             id="no wheels and no compiler",
         ),
         pytest.param(
@@ -99,21 +99,23 @@ def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) 
     assert "fastest of 2" in reason
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [("1.0", "newer"), ("1.9", "older")])
+@pytest.mark.parametrize(("seconds", "expected"), [("1.0", "source"), ("1.9", "wheels")])
 def test_an_interpreter_without_wheels_wins_only_if_it_is_clearly_faster(
     tmp_path: Path, seconds: str, expected: str
 ) -> None:
-    newer = script(tmp_path / "newer", f"while read line; do echo {seconds}; done")
-    older = script(tmp_path / "older", "while read line; do echo 2.0; done")
+    source = script(tmp_path / "source", f"while read line; do echo {seconds}; done")
+    wheels = script(tmp_path / "wheels", "while read line; do echo 2.0; done")
 
-    winner, _ = choose([python(str(newer), 14), python(str(older), 11)], needs_headers=False)
+    pythons = [python(str(source), 11, platform=ARM), python(str(wheels), 14, platform=ARM)]
+
+    winner, _ = choose(pythons, needs_headers=False)
 
     assert Path(winner.path).name == expected
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
 def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
-    newer = python("a", 14, compiler=f"g++ -nostdinc -I '{tmp_path}'")
+    newer = python("a", 15, compiler=f"g++ -nostdinc -I '{tmp_path}'")
 
     assert newer.missing_packages() == ["libleveldb-dev"]
     assert newer._replace(has_headers=False).missing_packages() == ["python3-dev", "libleveldb-dev"]
@@ -130,10 +132,27 @@ def test_missing_build_tools_are_reported_before_anything_is_created(
     monkeypatch.setattr(create_venv, "NEWEST_WITH_WHEELS", (3, 10))
     monkeypatch.setenv("CXX", "absent-compiler")
 
-    with pytest.raises(SystemExit, match=r"(?m)apt-get install g\+\+( [\w-]+)*$"):
+    with pytest.raises(SystemExit, match=r"cannot compile it; .*(apt-get install g\+\+|brew)"):
         create_venv.main(["--python", sys.executable, str(tmp_path / "venv")])
 
     assert not (tmp_path / "venv").exists()
+
+
+@pytest.mark.parametrize("minor", [9, 11, 15])
+def test_the_advice_on_macos_is_a_python_that_has_wheels(minor: int) -> None:
+    unsuitable = python("python3", minor, platform="darwin", compiler="false")
+
+    with pytest.raises(Unusable, match=r"brew install python@3\.14$") as raised:
+        choose([unsuitable], needs_headers=False)
+
+    assert "apt-get" not in str(raised.value)
+
+
+def test_windows_is_told_to_use_wsl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Windows")
+
+    with pytest.raises(SystemExit, match="inside WSL"):
+        create_venv.main([str(tmp_path / "venv")])
 
 
 def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:
@@ -157,7 +176,8 @@ def test_the_search_covers_the_system_then_path_then_version_managers(tmp_path: 
 
     found = search_path({"HOME": str(tmp_path), "PATH": "/opt/bin:"})
 
-    assert found == [Path("/usr/bin"), Path("/usr/local/bin"), Path("/opt/bin"), *managed]
+    system = [Path("/usr/bin"), Path("/usr/local/bin"), Path("/opt/homebrew/bin")]
+    assert found == [*system, Path("/opt/bin"), *managed]
 
 
 def test_a_requested_interpreter_that_does_not_run_is_not_replaced(tmp_path: Path) -> None:

@@ -57,7 +57,8 @@ print(len(modules), "modules are compiled")
 CHECK_CLIENT: Final = """
 import importlib.util, sys, shardkv
 
-assert importlib.util.find_spec("plyvel") is None, "the client wheel installed plyvel"
+for binding in ("plyvel", "plyvel_next"):
+    assert importlib.util.find_spec(binding) is None, f"the client wheel installed {binding}"
 with shardkv.connect(sys.argv[1]) as kv:
     assert kv.get("from-server") == b"hello"
     kv.put("from-client", "bye")

@@ -1,8 +1,9 @@
 """Create a virtual environment with the fastest suitable Python on this machine.
 
 Two builds of one Python version can differ in speed by half, and their build flags do not reliably
-tell which is faster, so this script measures them. An interpreter for which plyvel has no wheel
-is suitable only if this machine can compile plyvel, which is checked before anything is installed.
+tell which is faster, so this script measures them. An interpreter for which no LevelDB binding has
+a wheel is suitable only if this machine can compile plyvel, which is checked before anything is
+installed.
 
 The Makefile runs this script with whatever `python3` it finds, so it must work on Python 3.6.
 """
@@ -10,6 +11,7 @@ The Makefile runs this script with whatever `python3` it finds, so it must work 
 import argparse
 import json
 import os
+import platform
 import re
 import shlex
 import statistics
@@ -21,11 +23,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 OLDEST_SUPPORTED = (3, 11)
-NEWEST_WITH_WHEELS = (3, 12)  # plyvel publishes no wheels for later versions.
-# Later versions also compile lupa, and NumPy for the release tests, which takes minutes.
-NEWEST_PREFERRED = (3, 14)
+OLDEST_WITH_WHEELS = {
+    "x86_64-linux-gnu": (3, 11),
+    "linux-x86_64": (3, 11),
+    "aarch64-linux-gnu": (3, 12),
+    "linux-aarch64": (3, 12),
+    "darwin": (3, 12),
+}
+"""By platform, the first version for which pyproject.toml selects a binding that has a wheel."""
+# Later versions compile plyvel, lupa, and NumPy for the release tests, which takes minutes.
+NEWEST_WITH_WHEELS = (3, 14)
 NEWEST_TESTED = (3, 15)
-SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin")
+SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
+MACOS_ADVICE = "install Python 3.14 from python.org, or with: brew install python@3.14"
 INSPECT_SECONDS_MAX = 30
 ROUNDS = 41
 TIE_RATIO = 1.15
@@ -46,7 +56,9 @@ print(json.dumps({
     "path": os.path.realpath(getattr(sys, "_base_executable", sys.executable)),
     "version": sys.version_info[:3],
     "implementation": platform.python_implementation(),
-    "platform": sysconfig.get_config_var("MULTIARCH") or sysconfig.get_platform(),
+    "platform": "darwin" if sys.platform == "darwin" else (
+        sysconfig.get_config_var("MULTIARCH") or sysconfig.get_platform()
+    ),
     "missing_modules": [m for m in ("venv", "ensurepip", "ssl", "zlib") if not importable(m)],
     "has_headers": os.path.isfile(os.path.join(sysconfig.get_path("include"), "Python.h")),
     "free_threaded": bool(sysconfig.get_config_var("Py_GIL_DISABLED")),
@@ -98,8 +110,9 @@ class Python(NamedTuple):
     @property
     def has_wheels(self) -> bool:
         """Whether the dependencies install without a compiler."""
-        on_x86_64_linux = self.platform in ("x86_64-linux-gnu", "linux-x86_64")
-        return on_x86_64_linux and self.version[:2] <= NEWEST_WITH_WHEELS
+        if self.free_threaded or self.platform not in OLDEST_WITH_WHEELS:
+            return False
+        return OLDEST_WITH_WHEELS[self.platform] <= self.version[:2] <= NEWEST_WITH_WHEELS
 
     @property
     def is_tested(self) -> bool:
@@ -135,22 +148,27 @@ class Python(NamedTuple):
     def problem(self, needs_headers: bool) -> "str | None":
         """Return why shardkv cannot be installed with this interpreter, or None if it can."""
         if self.version < OLDEST_SUPPORTED:
-            return "is older than Python 3.11"
+            return "is older than Python 3.11" + self._advice([])
         if self.implementation != "CPython":
             return "is not CPython"
         if self.missing_modules:
             venv_only = set(self.missing_modules) <= {"venv", "ensurepip"}
-            hint = "; on Debian: apt-get install python3-venv" if venv_only else ""
+            hint = self._advice(["python3-venv"] if venv_only else [])
             return f"cannot import {', '.join(self.missing_modules)}{hint}"
         missing = [] if self.has_wheels else self.missing_packages()
         if missing:
-            return (
-                "has no wheel of plyvel and cannot compile it; on Debian: "
-                f"apt-get install {' '.join(missing)}"
-            )
+            return "has no wheel of plyvel and cannot compile it" + self._advice(missing)
         if needs_headers and not self.has_headers:
-            return "has no C headers; on Debian: apt-get install python3-dev"
+            return "has no C headers" + self._advice(["python3-dev"])
         return None
+
+    def _advice(self, debian_packages: "Sequence[str]") -> str:
+        """Return the remedy to append to a problem. On macOS, another Python solves them all."""
+        if self.platform == "darwin":
+            return f"; {MACOS_ADVICE}"
+        if debian_packages:
+            return f"; on Debian: apt-get install {' '.join(debian_packages)}"
+        return ""
 
 
 class Unusable(Exception):
@@ -163,6 +181,8 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
     parser.add_argument("--python", help="use this interpreter instead of searching")
     parser.add_argument("--headers", action="store_true", help="require Python's C headers")
     options = parser.parse_args(arguments)
+    if platform.system().startswith(("Windows", "CYGWIN", "MINGW", "MSYS")):
+        sys.exit("On Windows, run make inside WSL, because only the shardkv client works natively.")
     try:
         if options.python:
             python, reason = requested(options.python, options.headers), "as requested"
@@ -172,8 +192,8 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
         sys.exit(str(error))
     print(f"Creating {options.directory} with {python}, {reason}.", flush=True)
     if not python.has_wheels:
-        slow = python.version[:2] > NEWEST_PREFERRED
-        compiled = "plyvel and lupa, which takes a few minutes" if slow else "plyvel"
+        slow = python.version[:2] > NEWEST_WITH_WHEELS
+        compiled = "plyvel and lupa, which takes a few minutes" if slow else "the LevelDB binding"
         print(f"The first installation with this Python compiles {compiled}.", flush=True)
     sys.exit(subprocess.call([python.path, "-m", "venv", options.directory]))
 
@@ -199,7 +219,7 @@ def choose(pythons: "Sequence[Python]", needs_headers: bool) -> "tuple[Python, s
         ]
         raise Unusable("\n".join(lines))
     tested = [python for python in usable if python.is_tested]
-    preferred = [python for python in tested if python.version[:2] <= NEWEST_PREFERRED]
+    preferred = [python for python in tested if python.version[:2] <= NEWEST_WITH_WHEELS]
     # The first candidate wins a tie, so dependencies are compiled only for a gain in speed.
     candidates = sorted(preferred or tested or usable, key=lambda python: not python.has_wheels)
     if len(candidates) == 1:

@@ -30,6 +30,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - name: Install LevelDB's headers for plyvel
+        if: matrix.python == '3.15'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends libleveldb-dev
       - run: make dist PYTHON=python${{ matrix.python }}
       - uses: actions/upload-artifact@v6

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from labrpc.grpc import handshake
+from raft.disk.leveldb_binding import binding
 from shardkv.cli import main
 
 PROGRAM = (sys.executable, "-m", "tests.support.versions")
@@ -62,6 +63,7 @@ _AS_IT_WAS = (
     "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); "
     "runpy.run_module('shardkv', run_name='__main__', alter_sys=True)"
 )
+_PLYVEL_ALIAS = "import sys, plyvel_next; sys.modules[__name__] = plyvel_next\n"
 
 
 def first_version(directory: Path) -> tuple[str, ...]:
@@ -94,6 +96,8 @@ def version_of(commit: str, directory: Path) -> tuple[str, ...]:
         pytest.skip(f"this clone has no commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         extract(tar, directory)
+    if binding().name == "plyvel-next":  # Releases before 0.8.0 import only plyvel.
+        (directory / "plyvel.py").write_text(_PLYVEL_ALIAS)
     return (sys.executable, "-c", _AS_IT_WAS, str(directory))
 
 

@@ -1,5 +1,7 @@
 """Type stubs for the subset of plyvel that shardkv uses. The package has no type hints.
 
+They also describe plyvel-next, which has the same interface.
+
 Only `DB` and the exception classes exist at run time. Quote the other names in annotations.
 """
 
