@@ -4,9 +4,10 @@ import argparse
 import importlib
 import shlex
 import sys
-from pathlib import Path
+from importlib.util import find_spec
 from typing import Final
 
+from labs.cli.checkout import find_checkout
 from simulator import cli
 from simulator.entry_point import Command, exit_status, run_command
 
@@ -22,27 +23,18 @@ examples:
   python -m labs simulate --seeds 1..40 --also quorum-loss --seconds 8   (or: group-loss, death)
 """
 
-
-_ROOT: Final = Path(__file__).resolve().parents[1]
-_NO_TESTS: Final = """\
-the lab tests are in the source repository and are not installed by pip. From a checkout, run:
-make && .venv/bin/python -m labs list
-`python -m labs simulate` works without a checkout."""
+_TEST_MODULES: Final = ("pytest", "pytest_timeout", "xdist")
 
 
 def _verb(name: str) -> Command:
     """Return a command that needs the lab tests and pytest, and imports them only when called."""
 
     def call(arguments: argparse.Namespace) -> int:
-        if not (_ROOT / "tests" / "labs").is_dir():
-            raise SystemExit(_NO_TESTS)
-        try:
-            verb: Command = getattr(importlib.import_module("labs.cli.suites"), name)
-        except ModuleNotFoundError as error:
-            if error.name != "pytest":
-                raise
-            wanted = shlex.quote(f"{_ROOT}[dev]")
-            raise SystemExit(f"the lab tests require pytest: pip install {wanted}") from error
+        checkout = find_checkout()
+        if not all(find_spec(module) for module in _TEST_MODULES):
+            wanted = shlex.quote(f"{checkout}[labs]")
+            raise SystemExit(f"the lab tests require pytest and two plugins: pip install {wanted}")
+        verb: Command = getattr(importlib.import_module("labs.cli.suites"), name)
         return verb(arguments)
 
     return call

@@ -9,17 +9,15 @@ import io
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final, Protocol
 
 import pytest
 
 from labs.cli import catalog, plugin, replay_command
 from labs.cli.catalog import LabTest
+from labs.cli.checkout import find_checkout
 from labs.harness.edition import configure, plain_id, seed_marked
 from labs.harness.run_stats import RunStats
-
-ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,14 +185,18 @@ def _selection(choice: RunOptions) -> list[str]:
 
 
 def _pytest(choice: RunOptions, arguments: Sequence[str], ear: object) -> None:
+    root = find_checkout()
     meant = catalog.places_of(choice.part) if choice.place is None else [choice.place]
-    places = [ROOT / place for place in meant]
+    places = [root / place for place in meant]
     paths = [str(place) for place in places if place.is_file() or any(place.glob("test_*.py"))]
     if not paths:
         return
     fixed = [
-        *("-c", str(ROOT / "pyproject.toml"), "--rootdir", str(ROOT), "-o", "addopts="),
+        *("-c", str(root / "pyproject.toml"), "--rootdir", str(root), "-o", "addopts="),
         *("--import-mode=importlib", "-p", "no:cacheprovider", "-p", plugin.__name__),
+        # pytest rewrites every package of a distribution whose plugin it discovers. For an
+        # installed shardkv that fails, because `labs` has already been imported.
+        *("--disable-plugin-autoload", "-p", "pytest_timeout", "-p", "xdist.plugin"),
         "--capture=sys",  # leave the terminal's file descriptors alone
     ]
     said = io.StringIO()
