@@ -1,19 +1,29 @@
 # Requires only git, make, and Python 3.11 or newer with its venv module. Everything is installed into
 # .venv, and nothing outside this directory. `make help` lists the common targets, and `make help-all` lists all.
 # The targets for CI and maintainers are in tools/maintainers.mk.
+# Both files must work with the GNU make 3.81 and the BSD tools of macOS.
+
+ifeq ($(OS),Windows_NT)
+$(error On Windows, run make inside WSL, because only the shardkv client works natively)
+endif
 
 # tools/create_venv.py picks the fastest suitable Python when it creates an environment; any Python 3 can
 # run it. To choose yourself: make clean && make PYTHON=/path/to/python
 PYTHON ?=
-ANY_PYTHON = $(firstword $(shell command -v python3 || command -v python3.11 || command -v python3.12) $(PYTHON))
-CREATE_VENV = $(or $(ANY_PYTHON),$(error Python 3 was not found; on Debian: apt-get install python3-venv)) tools/create_venv.py
+ANY_PYTHON = $(firstword $(shell command -v python3 || command -v python3.11 || command -v python3.12 \
+	|| command -v python3.13 || command -v python3.14) $(PYTHON))
+INSTALL_PYTHON = $(if $(filter Darwin,$(shell uname)),with Homebrew: brew install python@3.14,on Debian: apt-get install python3-venv)
+CREATE_VENV = $(or $(ANY_PYTHON),$(error Python 3 was not found; $(INSTALL_PYTHON))) tools/create_venv.py
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 DEV_STAMP := $(VENV)/.installed-dev
 # Time limits for whole commands, in seconds, because pytest-timeout cannot interrupt a stuck event loop.
-# An interrupted pytest still reports its failures.
-LIMIT := timeout --signal=INT --kill-after=60
+# An interrupted pytest still reports its failures. macOS has no `timeout`, so the limits apply there only
+# with Homebrew's coreutils.
+TIMEOUT_PROGRAM := $(notdir $(shell command -v timeout || command -v gtimeout))
+INTERRUPT_AFTER = $(if $(TIMEOUT_PROGRAM),$(TIMEOUT_PROGRAM) --signal=INT --kill-after=60 $(1))
+TERMINATE_AFTER = $(if $(TIMEOUT_PROGRAM),$(TIMEOUT_PROGRAM) --kill-after=10 $(1))
 TEST_SECONDS_MAX ?= 2400
 DEMO_SECONDS_MAX ?= 3600
 PYTEST_ARGS ?=
@@ -66,7 +76,7 @@ $(DEV_STAMP): $(STAMP)
 install-tools: dev  ## alias for `dev`
 
 demo: $(STAMP)  ## run six nodes under kill -9 while storing real files, then verify the data
-	timeout --kill-after=10 $(DEMO_SECONDS_MAX) $(BIN)/shardkv demo
+	$(call TERMINATE_AFTER,$(DEMO_SECONDS_MAX)) $(BIN)/shardkv demo
 
 # Runs `shardkv up` in the background. It stops its nodes when it receives SIGTERM.
 DEV_DATA ?= data
@@ -94,7 +104,7 @@ docker-run: docker-build  ## start a cluster of three containers; stop it with `
 # The tests of a file run on one worker, so that tests of real processes can share a cluster.
 # tests/conftest.py assigns the files.
 # Hypothesis's `ci` profile generates the same examples in every run and sets no deadline for them.
-TESTS = $(LIMIT) $(TEST_SECONDS_MAX) $(BIN)/python -m pytest -q --hypothesis-profile=ci
+TESTS = $(call INTERRUPT_AFTER,$(TEST_SECONDS_MAX)) $(BIN)/python -m pytest -q --hypothesis-profile=ci
 test: $(DEV_STAMP)  ## run the quick tests (about 3 minutes); PYTEST_ARGS=tests/raft selects a directory
 	$(TESTS) -n 4 --dist loadfile -m quick $(PYTEST_ARGS)
 
@@ -166,7 +176,7 @@ clean:  ## remove build artifacts; keeps ./data
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 COMMON_TARGETS := all demo dev-cluster stop-cluster docker-run fast test verify simulate docs-serve bench clean
-FORMAT_HELP := sed -E 's/:.*\#\# /\t/' | expand -t 22
+FORMAT_HELP := awk -F ':.*\#\# ' '{ printf "%-21s %s\n", $$1, $$2 }'
 
 help:  ## list the common targets
 	@for target in $(COMMON_TARGETS); do grep -h "^$$target:.*##" $(MAKEFILE_LIST); done | $(FORMAT_HELP)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -44,6 +45,29 @@ def test_help_lists_the_common_targets_and_ends_with_help_all() -> None:
 
     assert listed_targets(output) == common.split()
     assert "`make help-all`" in output.splitlines()[-1]
+
+
+@pytest.mark.parametrize("available", [[], ["timeout"], ["gtimeout"]], ids=str)
+def test_time_limits_use_the_program_that_exists(available: list[str], tmp_path: Path) -> None:
+    for name in ("make", "sed", "find"):
+        (tmp_path / name).symlink_to(shutil.which(name))
+    for name in ("python3", *available):
+        (tmp_path / name).touch(mode=0o755)
+    targets = re.findall(r"(?m)^([a-z-]+):", makefile_text())
+
+    commands = subprocess.check_output(
+        ["make", "--dry-run", *targets], cwd=ROOT, env={"PATH": str(tmp_path)}, text=True
+    )
+
+    assert {"timeout", "gtimeout"} & set(commands.split()) == set(available)
+
+
+def test_windows_is_told_to_use_wsl(capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        make("OS=Windows_NT", "help")
+
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "inside WSL" in line
 
 
 def test_help_all_lists_every_target() -> None:

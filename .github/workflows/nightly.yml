@@ -12,6 +12,24 @@ concurrency:
   group: nightly-${{ github.ref }}
 
 jobs:
+  # The release check runs this suite too. It uses no pins, so a new release of a library can break it; a
+  # separate job shows that within minutes.
+  install:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make ci-install PYTHON=python3.14
+
   release-check:
     runs-on: ubuntu-24.04
     timeout-minutes: 300

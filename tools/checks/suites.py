@@ -28,6 +28,7 @@ class Suite:
 
 GATE: Final = (
     Suite("lint", "make lint"),
+    Suite("lint-platforms", "make lint-platforms"),
     Suite("docs", "make docs"),
     Suite("test", "make test"),
     Suite("slow-tests", "make slow-tests"),
@@ -78,6 +79,20 @@ RELEASE: Final = (
     Suite("drills", "make drills", 4, ("tests/drills/",)),
     Suite("robustness", "make robustness ROBUSTNESS_SEEDS=1..300", 4, ("tests/robustness/",)),
     Suite("web", "make ci-web", 5, ("web/", "tests/labs/")),
+    Suite(
+        "install",
+        "make ci-install",
+        5,
+        (f"{_PROCESSES}test_readme.py", f"{_SIMULATION}applications/", "tests/labs/"),
+        tests_head=True,
+    ),
+    Suite(
+        "bindings",
+        ".ci/bindings",
+        6,
+        ("tests/raft/disk/", "tests/formats/", _PROCESSES),
+        _PROCEDURES,
+    ),
     Suite("programs", "make ci-programs", 6, ("tests/programs/",)),
     Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7, ("tests/signals/",)),
