@@ -38,6 +38,7 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
+  - Installation: installation.md
   - Getting started: first-steps.md
   - Comparison: comparison.md
   - Developer guide:
