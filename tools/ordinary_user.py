@@ -10,7 +10,7 @@ from typing import Final
 
 from tools.build_dist import COMMAND_SECONDS_MAX, DistError, environment, run
 
-PROGRAMS: Final = ("sh", "make", "git", "curl", "find", "getconf", "sed", "touch", "uname")
+PROGRAMS: Final = ("sh", "make", "git", "curl", "echo", "find", "getconf", "sed", "touch", "uname")
 """The only programs on the user's PATH, apart from Python. `make` and the README need them."""
 HIDDEN_VARIABLES: Final = (
     *("PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT", "UV_CONSTRAINT", "PIP_CACHE_DIR", "UV_CACHE_DIR"),
