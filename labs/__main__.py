@@ -23,7 +23,7 @@ examples:
   python -m labs simulate --seeds 1..40 --also quorum-loss --seconds 8   (or: group-loss, death)
 """
 
-_TEST_MODULES: Final = ("pytest", "pytest_timeout", "xdist")
+_TEST_MODULES: Final = ("pytest", "pytest_timeout", "xdist", "uvloop")
 
 
 def _verb(name: str) -> Command:
@@ -33,7 +33,7 @@ def _verb(name: str) -> Command:
         checkout = find_checkout()
         if not all(find_spec(module) for module in _TEST_MODULES):
             wanted = shlex.quote(f"{checkout}[labs]")
-            raise SystemExit(f"the lab tests require pytest and two plugins: pip install {wanted}")
+            raise SystemExit(f"the lab tests require pytest and other tools: pip install {wanted}")
         verb: Command = getattr(importlib.import_module("labs.cli.suites"), name)
         return verb(arguments)
 
