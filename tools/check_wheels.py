@@ -5,7 +5,7 @@ nothing. Run it with `make ci-install`.
 """
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -25,37 +25,46 @@ INSTALLATIONS: Final = {
     "pip install of the client": ("client/pyproject.toml",),
     "make dev": ("pyproject.toml", "--extra=fast", "--extra=dev", "--constraint=constraints.txt"),
 }
-PARALLEL_RESOLUTIONS: Final = 4
+RESOLVE: Final = (sys.executable, "-m", "uv", "pip", "compile", "--quiet")
 
 
 def main() -> None:
-    targets = [(platform, python) for platform, pythons in PYTHONS.items() for python in pythons]
-    with ThreadPoolExecutor(PARALLEL_RESOLUTIONS) as threads:
-        results = [threads.submit(find_problems, *target) for target in targets]
-    problems = [problem for result in results for problem in result.result()]
+    problems = []
+    for name, arguments in INSTALLATIONS.items():
+        print(f"Checking the wheels for {name}.", flush=True)
+        problems += [f"{name}, {problem}" for problem in find_problems(arguments)]
     if problems:
         sys.exit("\n".join(problems))
-    print(f"All dependencies have wheels for {len(targets)} combinations of platform and Python.")
+    targets = sum(len(pythons) for pythons in PYTHONS.values())
+    print(f"All dependencies have wheels for {targets} combinations of platform and Python.")
 
 
-def find_problems(platform: str, python: str) -> list[str]:
-    """Return a message for each kind of installation that would fail or need a compiler.
+def find_problems(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield a message for each platform and Python on which an installation needs a compiler.
 
     The versions are chosen first, and checked for wheels afterward. Resolving with `--only-binary`
     would fall back to an older version that has a wheel, which a plain `pip install` does not do.
     """
-    resolve = (sys.executable, "-m", "uv", "pip", "compile", "--quiet")
-    target = ("--python-platform", platform, "--python-version", python)
-    problems = []
+    versions = run(*RESOLVE, "--universal", "--python-version=3.11", *arguments, cwd=ROOT)
     with TemporaryDirectory(prefix="shardkv-wheels-") as directory:
-        chosen = Path(directory, "requirements.txt")
-        for name, arguments in INSTALLATIONS.items():
-            try:
-                chosen.write_text(run(*resolve, *target, *arguments, cwd=ROOT))
-                run(*resolve, *target, "--only-binary=:all:", "--no-deps", chosen, cwd=ROOT)
-            except DistError as error:
-                problems.append(f"{name} on {platform} with Python {python}: {error}")
-    return problems
+        requirements = Path(directory, "requirements.txt")
+        requirements.write_text(versions)
+        for platform, pythons in PYTHONS.items():
+            for python in pythons:
+                try:
+                    require_wheels(requirements, platform, python)
+                except DistError as error:
+                    yield f"{platform}, Python {python}: {error}"
+
+
+def require_wheels(requirements: Path, platform: str, python: str) -> None:
+    """Raise DistError unless every pinned requirement has a wheel for this target."""
+    target = ("--python-platform", platform, "--python-version", python)
+    command = (*RESOLVE, *target, "--only-binary=:all:", "--no-deps", requirements)
+    try:
+        run(*command, "--offline", cwd=ROOT)  # Choosing the versions has just filled uv's cache.
+    except DistError:
+        run(*command, cwd=ROOT)  # The cache may be disabled or incomplete, so the index decides.
 
 
 if __name__ == "__main__":

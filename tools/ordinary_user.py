@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import shlex
 import shutil
 import subprocess
 import time
@@ -46,7 +47,10 @@ class OrdinaryUser:
             if program is None:
                 raise DistError(f"{name} is not installed")
             (programs / name).symlink_to(program)
-        (programs / "python3").symlink_to(self._accessible_python(python))
+        # With a symbolic link, the environments of a copied Python would not find its library.
+        executable = shlex.quote(str(self._accessible_python(python)))
+        (programs / "python3").write_text(f'#!/bin/sh\nexec {executable} "$@"\n')
+        (programs / "python3").chmod(0o755)
         if self._account is not None:
             run("chown", "-RhP", f"{self._account.pw_uid}:{self._account.pw_gid}", home, cwd=home)
 
