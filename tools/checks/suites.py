@@ -89,7 +89,7 @@ RELEASE: Final = (
     Suite(
         "bindings",
         ".ci/bindings",
-        6,
+        8,
         ("tests/raft/disk/", "tests/formats/", _PROCESSES),
         _PROCEDURES,
     ),
