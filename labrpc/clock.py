@@ -1,17 +1,17 @@
 """A monotonic clock that keeps running when an application's tests freeze time.
 
 freezegun replaces `time.monotonic`, including the references to it that modules have imported. An
-event loop that uses it never fires a timer, so no leader is elected and no call times out. Neither
-freezegun nor time-machine changes `clock_gettime(CLOCK_MONOTONIC)`.
+event loop that uses it never fires a timer, so no leader is elected and no call times out.
 """
 
 import asyncio
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
-monotonic: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+from labrpc.system.clocks import unfrozen_monotonic
+
+monotonic: Final[Callable[[], float]] = unfrozen_monotonic()
 
 _PROBE_SECONDS: Final = 0.02
 """Longer than a tick of any system's monotonic clock."""

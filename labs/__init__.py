@@ -31,3 +31,7 @@ def _take_ours() -> None:
 
 if _is_the_program():
     _take_ours()
+
+from labrpc.system.support import refuse_import_on_windows  # noqa: E402 - after `_take_ours`
+
+refuse_import_on_windows("running the labs", __name__)

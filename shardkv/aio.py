@@ -16,9 +16,8 @@ await kv.aclose()
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from os import PathLike
 from random import SystemRandom
@@ -26,6 +25,8 @@ from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from labrpc.limits import CLIENT
+from labrpc.system.clocks import monotonic_with_suspend
+from labrpc.system.support import IS_CLIENT_ONLY, needs_wsl
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
@@ -40,7 +41,10 @@ from shardkv.util.text import quoted
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
+    from labrpc.address_book import AddressBook
+    from labrpc.grpc.tls import Tls
     from shardkv.client.credentials import Login
+    from shardkv.client.discovery import Connection
     from shardkv.client.recipes import files, locks
     from shardkv.client.recipes.cache import Cache as Cache
     from shardkv.client.recipes.files import FileReader as FileReader
@@ -140,13 +144,15 @@ class Opening(AbstractAsyncContextManager[Clerk]):
             return await self._manager.__aexit__(kind, error, trace)
 
 
-def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk]:
+def clerk_maker(
+    tracer_provider: "TracerProvider | None", make: Callable[..., Clerk] = Clerk
+) -> Callable[..., Clerk]:
     """Return a factory for clients, which trace their operations if a provider is given."""
     if tracer_provider is None:
-        return Clerk
+        return make
     from shardkv.client.engine.tracing import SpanTracer  # OpenTelemetry is optional.
 
-    return partial(Clerk, tracer=SpanTracer(tracer_provider))
+    return partial(make, tracer=SpanTracer(tracer_provider))
 
 
 def open(  # The name deliberately mirrors the builtin.
@@ -160,7 +166,8 @@ def open(  # The name deliberately mirrors the builtin.
     Args:
         path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
             private store that uses no files and is discarded when it is closed. If a non-empty
-            directory named `:memory:` exists, it is opened instead, and a warning is logged.
+            directory named `:memory:` exists, it is opened instead, and a warning is logged. A
+            leading `~` stands for the home directory.
         shards: The number of shards of a new store. Defaults to 64.
         timeout: The default timeout for operations, in seconds.
 
@@ -170,6 +177,8 @@ def open(  # The name deliberately mirrors the builtin.
             changed.
         InvalidArgument: `shards` is out of range or differs from that of the existing store.
     """
+    if IS_CLIENT_ONLY:
+        raise InvalidArgument(needs_wsl("an embedded store"))
     from shardkv.node import embedded  # Loads the server and LevelDB, which clients do not need.
 
     directory = embedded.directory_of(path)
@@ -179,8 +188,7 @@ def open(  # The name deliberately mirrors the builtin.
 
 def awake_or_asleep() -> float:
     """Return monotonic seconds, including time during which the machine was suspended."""
-    # macOS has no CLOCK_BOOTTIME.
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return monotonic_with_suspend()
 
 
 def _check_default_timeout(timeout: object) -> float:
@@ -216,6 +224,7 @@ def connect(
     user: str | None = None,
     password: str | None = None,
     clear_login: bool = False,
+    lazy: bool = False,
 ) -> Opening:
     """Connect to a running cluster.
 
@@ -240,6 +249,9 @@ def connect(
         user: The user name for password authentication, instead of `token`.
         password: The password of `user`.
         clear_login: Allow credentials to be sent to other machines without TLS.
+        lazy: Return a client without contacting the cluster, so that a program can start while it
+            is down. The first call connects within its own timeout. If that fails, the call raises
+            the error, and the next call tries again.
 
     Raises:
         InvalidArgument: `endpoints` is empty or contains an invalid address.
@@ -267,7 +279,7 @@ def connect(
             from shardkv.client_environment import connect_arguments
 
             endpoints, tls, login = connect_arguments(tls, login, clear_login=clear_login)
-    return Opening(connected(endpoints, timeout, tls, tracer_provider, login=login))
+    return Opening(connected(endpoints, timeout, tls, tracer_provider, login=login, lazy=lazy))
 
 
 @asynccontextmanager
@@ -280,6 +292,7 @@ async def connected(
     again: bool = True,
     login: "Login | None" = None,
     sender: str = NAME,
+    lazy: bool = False,
 ) -> AsyncIterator[Clerk]:
     """Implement `connect`, with credentials that are already parsed.
 
@@ -287,59 +300,87 @@ async def connected(
         again: Whether to retry unreachable addresses until the timeout (see `find_cluster`).
         login: The client's credentials, or None to read them from the environment.
         sender: The name that the client sends in handshakes.
+        lazy: Whether to connect at the first call instead.
     """
     addresses = parse_endpoints(endpoints)
     timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store needs none of these.
         from labrpc.address_book import AddressBook
-        from labrpc.grpc.transport import GrpcTransport
         from shardkv.client import credentials
-        from shardkv.client.discovery import find_cluster
         from shardkv.settings import env
 
     client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:
         login.check(addresses, client_tls)
-    found = await find_cluster(addresses, timeout=timeout, tls=client_tls, retry=again)
-    if login is not None:
-        seconds = min(timeout, IDENTITY_SECONDS)
-        login = await credentials.with_stored_spelling(login, found, client_tls, addresses, seconds)
-    credential = await credentials.credential_for(login, found, client_tls)
-
     book = AddressBook()  # The controller client fills it for all transports.
+    log_in = partial(_log_in, addresses, timeout, client_tls, login, sender, book)
+    closing = AsyncExitStack()  # closes in reverse order
+    make: Callable[..., Clerk] = Clerk
+    if lazy:
+        with fork_safe():
+            from shardkv.client.lazy import Connector, LazyClerk
 
-    def new_transport() -> GrpcTransport:
-        return GrpcTransport(
-            found.cluster, sender, tls=client_tls, credential=credential, book=book, calls_only=True
-        )
-
-    transport = new_transport()
-    if credential is not None and (found.is_protected or credentials.has_credential(credential)):
-        try:
-            await credentials.fetch_identity(transport, addresses, min(timeout, IDENTITY_SECONDS))
-        except BaseException:
-            await transport.close()
-            raise
+        connector = Connector(partial(log_in, retry=False))  # The calls themselves retry.
+        closing.push_async_callback(connector.close)
+        make = partial(LazyClerk, connector)
+        found = connector.stand_in(book)
+    else:
+        found = await log_in(retry=again)
+    transport = found.transport
+    closing.push_async_callback(transport.close)
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
     controller = ControllerClient(transport, [Address(address) for address in addresses], rng)
-    clerk = clerk_maker(tracer_provider)(
+    closing.push_async_callback(controller.close)
+    clerk = clerk_maker(tracer_provider, make)(
         transport,
         controller,
         rng=rng,
         timeout=timeout,
         cluster=found.cluster,
         nodes=lambda: controller.endpoints,
-        new_transport=new_transport,
+        new_transport=found.new_transport,
         clock=awake_or_asleep,
     )
-
-    async def close() -> None:
-        await internals_of(clerk).stop()
-        await controller.close()
-        await transport.close()
-
+    closing.push_async_callback(internals_of(clerk).stop)
     try:
         yield clerk
     finally:
-        await run_shielded(close())
+        await run_shielded(closing.aclose())
+
+
+async def _log_in(
+    addresses: Sequence[str],
+    timeout: float,
+    tls: "Tls | None",
+    login: "Login | None",
+    sender: str,
+    book: "AddressBook",
+    *,
+    retry: bool,
+) -> "Connection":
+    """Find the cluster and verify the credentials."""
+    with fork_safe():
+        from labrpc.grpc.transport import GrpcTransport
+        from shardkv.client import credentials
+        from shardkv.client.discovery import Connection, find_cluster
+
+    found = await find_cluster(addresses, timeout=timeout, tls=tls, retry=retry)
+    seconds = min(timeout, IDENTITY_SECONDS)
+    if login is not None:
+        login = await credentials.with_stored_spelling(login, found, tls, addresses, seconds)
+    credential = await credentials.credential_for(login, found, tls)
+
+    def new_transport() -> GrpcTransport:
+        return GrpcTransport(
+            found.cluster, sender, tls=tls, credential=credential, book=book, calls_only=True
+        )
+
+    transport = new_transport()
+    if credential is not None and (found.is_protected or credentials.has_credential(credential)):
+        try:
+            await credentials.fetch_identity(transport, addresses, seconds)
+        except BaseException:
+            await transport.close()
+            raise
+    return Connection(found.cluster, transport, new_transport)

@@ -13,6 +13,7 @@ import errno
 import glob
 import io
 import os
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -30,6 +31,7 @@ from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 from fsspec.utils import isfilelike, other_paths, stringify_path
 
 import shardkv
+from labrpc.system.support import register_at_fork
 from raft import file_checks
 from shardkv import sync
 from shardkv.client import credentials
@@ -108,7 +110,7 @@ def _renew_locks() -> None:
         store._lock = threading.RLock()
 
 
-os.register_at_fork(after_in_child=_renew_locks)
+register_at_fork(after_in_child=_renew_locks)
 
 
 class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is untyped
@@ -240,7 +242,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         name = self._strip_protocol(path)
         if not name:
             return _directory_entry(name)
-        key = os.fsencode(name)
+        key = _key_of(name)
         with self._use_store() as kv, _file_errors():
             try:
                 return _file_entry(kv.files.stat(key, timeout=self._timeout))
@@ -287,13 +289,13 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
 
     def _list_children(self, kv: shardkv.Store, prefix: str) -> Iterator[dict[str, Any]]:
         """Yield the direct children of a directory, skipping the contents of subdirectories."""
-        start, after = os.fsencode(prefix), None
+        start, after = _key_of(prefix), None
         while True:
             for info in kv.files.list(start, after=after, timeout=self._timeout):
                 name, slash, _ = info.key[len(start) :].partition(b"/")
                 if slash:
                     if name not in INVALID_NAMES:
-                        yield _directory_entry(os.fsdecode(start + name))
+                        yield _directory_entry(_name_of(start + name))
                     # Skip to the greatest key that the subdirectory can contain.
                     after = (start + name + b"/").ljust(KEY_BYTES_MAX, b"\xff")
                     break
@@ -416,12 +418,13 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        if isinstance(lpath, str):
-            lpath = make_path_posix(lpath)
+        if isinstance(lpath, str | os.PathLike):
+            root = lpath = make_path_posix(os.fspath(lpath))
             into = isinstance(rpath, str) and (
                 trailing_sep(lpath) or LocalFileSystem().isdir(lpath)
             )
             rpath, lpath = self._copy_pairs(rpath, lpath, into, recursive, maxdepth)
+            _check_inside(root, lpath)
         super().get(rpath, lpath, recursive, callback, maxdepth, **kwargs)
 
     def get_file(
@@ -486,13 +489,13 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         with self._use_store() as kv:
             for info in moved:
                 with suppress(VersionMismatch):
-                    kv.delete(os.fsencode(info["name"]), if_version=info["version"])
+                    kv.delete(_key_of(info["name"]), if_version=info["version"])
 
     # Deleting and copying
 
     def rm_file(self, path: str) -> None:
         with self._use_store() as kv, _file_errors():
-            kv.files.delete(os.fsencode(self._strip_protocol(path)), timeout=self._timeout)
+            kv.files.delete(_key_of(self._strip_protocol(path)), timeout=self._timeout)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         for name in self.expand_path(path, recursive=recursive, maxdepth=maxdepth):
@@ -517,7 +520,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
     ) -> bytes:
         """Return a byte range of a file. Negative offsets count from the end."""
-        name = os.fsencode(self._strip_protocol(path))
+        name = _key_of(self._strip_protocol(path))
         with (
             self._use_store() as kv,
             _file_errors(),
@@ -596,7 +599,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         self._shared_store = fs._store
         try:
             with _file_errors():
-                self._open_stream(files, os.fsencode(path), mode, fs._timeout)
+                self._open_stream(files, _key_of(path), mode, fs._timeout)
             if self._reader is not None:
                 kwargs["size"] = self._reader.size
                 self._details = _file_entry(self._reader.info)
@@ -750,6 +753,23 @@ class _CompressedWriter(io.BufferedIOBase):
             self._file.close()
 
 
+def _key_of(name: str) -> bytes:
+    """Like `os.fsencode`, which on Windows cannot represent every key."""
+    return name.encode(sys.getfilesystemencoding(), "surrogateescape")
+
+
+def _name_of(key: bytes) -> str:
+    return key.decode(sys.getfilesystemencoding(), "surrogateescape")
+
+
+def _check_inside(root: str, targets: Sequence[str]) -> None:
+    """Raise `ValueError` if a download would leave `root`, as a backslash lets it on Windows."""
+    directory = os.path.normpath(root)
+    for target in targets:
+        if not Path(os.path.normpath(target)).is_relative_to(directory):
+            raise ValueError(f"cannot download to {target!r}, which is outside {root!r}")
+
+
 def _check_distinct_targets(
     paths: Sequence[str], targets: list[str], is_directory: Callable[[str], bool]
 ) -> list[str]:
@@ -781,7 +801,7 @@ def _file_errors() -> Iterator[None]:
 
 def _file_entry(info: FileInfo) -> dict[str, Any]:
     return {
-        "name": os.fsdecode(info.key),
+        "name": _name_of(info.key),
         "size": info.size,
         "type": "file",
         "mtime": info.modified,

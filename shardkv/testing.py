@@ -4,6 +4,11 @@ The `shardkv_cluster` pytest fixture provides a `LocalCluster`. The class does n
 so it also works with `unittest` and in fixtures with a wider scope.
 """
 
+# ruff: noqa: E402 - the other imports would fail on Windows with a misleading error
+from labrpc.system.support import refuse_import_on_windows
+
+refuse_import_on_windows("a local cluster", __name__)
+
 import asyncio
 import os
 import socket

@@ -17,6 +17,7 @@ import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from tests.support import strict
+from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
 from tests.support.tiers import mark_gate_cases, mark_other_cases_slow, mark_quick_cases
 
@@ -96,6 +97,7 @@ def pytest_configure(config: pytest.Config) -> None:
     worker = getattr(config, "workerinput", {}).get("workerid", "")
     if worker and worker not in REAL_WORKERS:
         os.nice(NICE)
+    adapt_test_process()
     install_progress(config)
 
 

@@ -43,10 +43,16 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "fsspec": ("shardkv/filesystem.py", "shardkv/cluster/backup/history/remote.py"),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
     "uvloop": ("shardkv/process/run.py",),
-    "socket": ("labrpc/grpc/*", "shardkv/*", "simulator/applications/patches.py"),
+    "socket": (
+        "labrpc/grpc/*",
+        "labrpc/system/sockets.py",
+        "shardkv/*",
+        "simulator/applications/patches.py",
+    ),
     "threading": (
         "raft/disk/*",
         "labrpc/grpc/*",
+        "labrpc/system/resources.py",
         "shardkv/*",
         "labs/*",
         "simulator/applications/*",
@@ -56,7 +62,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/testing.py",
         "shardkv/process/machine.py",
         "shardkv/cli/demo.py",
-        "shardkv/cli/supervisor.py",
+        "labrpc/system/processes.py",
         "labrpc/grpc/generate.py",
         "simulator/cli.py",
         "simulator/applications/patches.py",
@@ -71,6 +77,7 @@ NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
 NOT_SIMULATED: Final = (
     "raft/disk/*",
     "labrpc/clock.py",
+    "labrpc/system/*",
     "labrpc/grpc/*",
     "shardkv/aio.py",
     "shardkv/sync.py",
@@ -80,7 +87,6 @@ NOT_SIMULATED: Final = (
     "shardkv/filesystem.py",
     "shardkv/util/lazy_import.py",
     "shardkv/util/output_files.py",
-    "shardkv/util/portable.py",
     "shardkv/process/*",
     "shardkv/cli/*",
     "shardkv/cluster/admin/cluster_init.py",
@@ -91,6 +97,7 @@ NOT_SIMULATED: Final = (
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/import_export.py",
+    "shardkv/client/lazy.py",
     "shardkv/client/loop_thread.py",
     "shardkv/client/engine/tracing.py",
     "shardkv/client/wall_clock.py",
@@ -183,7 +190,8 @@ def forbidden_imports(source: str, path: str) -> list[str]:
         top = name.split(".")[0]
         if top in NOWHERE or top == "tests":
             found.append(f"{path}:{line} imports {top}")
-        if top in MAY_IMPORT and top != own and top not in MAY_IMPORT[own]:
+        is_system_call = path.startswith("raft/disk/") and name.startswith("labrpc.system.")
+        if top in MAY_IMPORT and top not in {own, *MAY_IMPORT[own]} and not is_system_call:
             found.append(f"{path}:{line} {own} imports {name}")
         if top in ONLY_IN and not matches(path, ONLY_IN[top]):
             found.append(f"{path}:{line} imports {top}, which belongs to {ONLY_IN[top]}")
@@ -302,7 +310,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 115), ("*", 170)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 120), ("*", 175)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

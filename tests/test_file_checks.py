@@ -30,10 +30,9 @@ _CANDIDATE: Final = re.compile(rf"\.(?<!file_checks\.)(?:{_NAMES})\b|from (?:os|
 
 EXCEPTIONS: Final = {
     "Optional features of the operating system, which have a fallback": {
-        "raft/disk/preallocation.py": ["_DESCRIPTORS.is_dir"],
-        "raft/disk/process.py": ["_TASKS.is_dir"],
-        "shardkv/cli/supervisor.py": ["Path('/proc').glob"],
-        "shardkv/util/portable.py": ["_DESCRIPTORS.is_dir"],
+        "labrpc/system/files.py": ["_DESCRIPTORS.is_dir"],
+        "labrpc/system/processes.py": ["Path('/proc').glob"],
+        "labrpc/system/resources.py": ["_TASKS.is_dir"],
     },
     "Installed files, not data": {
         "shardkv/http/page.py": ["STATIC.rglob"],

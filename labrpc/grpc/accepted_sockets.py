@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, Self
 from urllib.parse import unquote
 
 from labrpc.grpc.keepalive import quiet_seconds, unacked_data
+from labrpc.system.descriptors import open_descriptors
 
-_DESCRIPTORS: Final = "/dev/fd"
 _DESCRIPTORS_PER_TURN: Final = 256
 """Descriptors examined before the loop runs its other callbacks, such as Raft's heartbeats."""
 
@@ -80,13 +80,12 @@ class AcceptedSockets:
         Raises:
             OSError: The descriptors cannot be listed.
         """
-        descriptors = os.listdir(_DESCRIPTORS)  # noqa: PTH208 - only the names are needed
+        descriptors = open_descriptors()
         if len(descriptors) <= if_more_than:
             return None
         found: dict[tuple[int, int], AcceptedSocket] = {}
-        for count, name in enumerate(descriptors, 1):
+        for count, descriptor in enumerate(descriptors, 1):
             with contextlib.suppress(OSError):  # closed meanwhile, or not connected
-                descriptor = int(name)
                 status = os.fstat(descriptor)
                 key = descriptor, status.st_ino
                 if key in self._known and status.st_ino:  # some systems report no inode

@@ -20,13 +20,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import AddressInUse, CannotListen
+from labrpc.system.sockets import UNIX_PATH_BYTES_MAX, unix_family
 from labrpc.transport import Address
 
 T = TypeVar("T")
 
 UNIX: Final = "unix:"
-_UNIX_PATH_BYTES_MAX: Final = 107
-"""The longest path that fits in `sockaddr_un` on Linux, excluding the terminating NUL."""
 BORROWED_SECONDS_MAX: Final = 9.0
 """How long to wait for a borrowed port. A borrower that is running releases it sooner."""
 LISTEN_TRIES: Final = 5
@@ -84,7 +83,7 @@ def mark_borrowed(address: ResolvedAddress) -> Iterator[None]:
 def check_not_reclaimed(port: int) -> None:
     """Raise `OSError` if a process on this machine is waiting to listen on a borrowed port."""
     is_reclaimed = False
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+    with contextlib.suppress(OSError), socket.socket(unix_family(), socket.SOCK_DGRAM) as probe:
         is_reclaimed = probe.connect_ex(_RECLAIM_SOCKET.format(port)) == 0
     if is_reclaimed:
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
@@ -165,7 +164,7 @@ def _probe_until_free(address: Address, found: list[ResolvedAddress]) -> Iterato
     deadline, unmarked = time.monotonic() + BORROWED_SECONDS_MAX, 0
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # not Linux, or another process has reclaimed it
-            claim = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+            claim = stack.enter_context(socket.socket(unix_family(), socket.SOCK_DGRAM))
             claim.bind(_RECLAIM_SOCKET.format(port_of(address)))
         while taken := _in_use(address, found, socket.SOCK_STREAM):
             unmarked = 0 if _in_use(address, taken, socket.SOCK_DGRAM) else unmarked + 1
@@ -191,11 +190,11 @@ def _in_use(
 
 def _probe_unix(address: Address) -> None:
     path = address.removeprefix(UNIX)
-    if not 0 < len(os.fsencode(path)) <= _UNIX_PATH_BYTES_MAX:
+    if not 0 < len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX:
         raise CannotListen(
-            address, f"the socket path must be 1 to {_UNIX_PATH_BYTES_MAX} bytes long"
+            address, f"the socket path must be 1 to {UNIX_PATH_BYTES_MAX} bytes long"
         )
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with socket.socket(unix_family(), socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(path)

@@ -7,15 +7,16 @@ threads run.
 """
 
 import asyncio
-import select
 import selectors
 import socket
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from math import ceil
 from typing import Any, Final
 
 from labrpc.clock import monotonic
+from labrpc.system.sockets import READABLE, WRITABLE, new_poll
 
 _PATCHED_MODULES: Final = ("thread", "threading", "select", "socket")
 _TIMER_SLACK_SECONDS: Final = 0.01
@@ -124,13 +125,13 @@ class _Poll(selectors.BaseSelector):
     """
 
     def __init__(self) -> None:
-        self._poll = _original("select", "poll")()
+        self._poll = new_poll(partial(_original, "select"))
         self._keys: dict[int, selectors.SelectorKey] = {}
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         number = fileobj if isinstance(fileobj, int) else fileobj.fileno()
-        wanted = select.POLLIN if events & selectors.EVENT_READ else 0
-        wanted |= select.POLLOUT if events & selectors.EVENT_WRITE else 0
+        wanted = READABLE if events & selectors.EVENT_READ else 0
+        wanted |= WRITABLE if events & selectors.EVENT_WRITE else 0
         self._poll.register(number, wanted)
         key = self._keys[number] = selectors.SelectorKey(fileobj, number, events, data)
         return key
@@ -145,8 +146,8 @@ class _Poll(selectors.BaseSelector):
         found = []
         for number, event in self._poll.poll(milliseconds):
             if (key := self._keys.get(number)) is not None:
-                ready = selectors.EVENT_READ if event & ~select.POLLOUT else 0
-                ready |= selectors.EVENT_WRITE if event & ~select.POLLIN else 0
+                ready = selectors.EVENT_READ if event & ~WRITABLE else 0
+                ready |= selectors.EVENT_WRITE if event & ~READABLE else 0
                 found.append((key, ready & key.events))
         return found
 

@@ -8,18 +8,17 @@ responding to window probes. A dead or partitioned machine does not respond at a
 import asyncio
 import math
 import socket
-import sys
 from struct import Struct
 from typing import Final, NamedTuple
 
 from labrpc.limits import KEEPALIVE_TIMEOUT_SECONDS
+from labrpc.system.sockets import set_keepalive, tcp_info
 
 UNANSWERED_PINGS_MIN: Final = 2
 """Minimum number of unanswered retransmissions or probes, because a single packet may be lost."""
 CHECK_SECONDS: Final = 1.0
 """Maximum interval between checks of a connection that has data in flight."""
 
-_IS_LINUX: Final = sys.platform == "linux"
 _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
 """The layout of the fields that are needed from Linux's `tcp_info`.
 
@@ -71,10 +70,8 @@ def unacked_data(connection: socket.socket | None) -> UnackedData | None:
     """
     if connection is None:
         return None
-    if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):  # the BSDs use another layout
-        return None
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-    if len(info) < _INFO.size:  # an old kernel
+    info = tcp_info(connection, _INFO.size)
+    if len(info) < _INFO.size:  # an old kernel, or another system
         return None
     retransmits, probes, unacknowledged, silent_ms, acked, unsent = _INFO.unpack(info)
     if not unacknowledged and not unsent:
@@ -84,9 +81,9 @@ def unacked_data(connection: socket.socket | None) -> UnackedData | None:
 
 def quiet_seconds(connection: socket.socket) -> float:
     """Return the time since data was sent or received, or infinity if the system does not tell."""
-    if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):
+    info = tcp_info(connection, _LAST_DATA.size)
+    if len(info) < _LAST_DATA.size:
         return math.inf
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA.size)
     milliseconds: int = min(_LAST_DATA.unpack(info))
     return milliseconds / 1000
 
@@ -98,14 +95,5 @@ def enable_keepalive(connection: socket.socket | None, seconds: int = 1) -> None
     consecutive probes go unanswered, because a single one may be lost. With the default of 1
     second, this detects a failure as quickly as gRPC does.
     """
-    if connection is None:
-        return
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (
-        ("TCP_KEEPIDLE", seconds),
-        ("TCP_KEEPALIVE", seconds),  # the name of TCP_KEEPIDLE on macOS
-        ("TCP_KEEPINTVL", seconds),
-        ("TCP_KEEPCNT", int(KEEPALIVE_TIMEOUT_SECONDS) - 1),
-    ):
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if connection is not None:
+        set_keepalive(connection, seconds, probes=int(KEEPALIVE_TIMEOUT_SECONDS) - 1)

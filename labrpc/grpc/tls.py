@@ -19,6 +19,7 @@ from labrpc.grpc import green_threads
 from labrpc.grpc.addresses import UNIX
 from labrpc.grpc.http2 import http2
 from labrpc.grpc.options import Options
+from labrpc.system.support import IS_CLIENT_ONLY
 from labrpc.transport import Address
 
 if TYPE_CHECKING:  # Functions import the library when they need it; many clients never do.
@@ -112,10 +113,11 @@ def can_use_grpcio() -> bool:
     """Return whether this process can use the gRPC library for outgoing connections.
 
     A forked child lacks the library's threads, so it would hang or crash. Green threads would
-    deadlock.
+    deadlock. Windows does without the library too, so that it runs the code that we can test: the
+    library's TLS crashes under Wine 8.
     """
     global _grpcio_pid
-    if green_threads.is_monkey_patched():
+    if IS_CLIENT_ONLY or green_threads.is_monkey_patched():
         return False
     if _grpcio_pid is None:
         _grpcio_pid = os.getpid()

@@ -37,8 +37,8 @@ from threading import Thread
 from typing import Final, NamedTuple, NoReturn
 from zlib import crc32
 
+from labrpc.system.durability import sync_directory, sync_file
 from raft import file_checks
-from raft.disk.process import sync_directory
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import DataUnusable
 
@@ -260,7 +260,7 @@ class LargeValues:
         while self._unsynced:
             handle, written = self._unsynced.pop()
             try:
-                os.fsync(handle)
+                sync_file(handle)
             finally:
                 os.close(handle)
             if self._sink is not None:

@@ -43,6 +43,7 @@ from sys import maxsize
 from time import perf_counter, sleep, thread_time
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from labrpc.system.durability import sync_directory
 from raft import file_checks
 from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values import (
@@ -83,7 +84,6 @@ from raft.disk.process import (
     lower_thread_priority,
     open_files_hint,
     release_lock,
-    sync_directory,
     to_storage_error,
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows

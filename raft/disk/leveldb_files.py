@@ -35,9 +35,12 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
+from labrpc.system.descriptors import descriptors_of
+from labrpc.system.durability import sync_directory, sync_file
+from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
 from raft.disk.preallocation import newest_wal
-from raft.disk.process import describe_lock_holder, error_text, register_lock, sync_directory
+from raft.disk.process import error_text, register_lock
 from raft.errors import DataInUse, DataUnusable
 
 log = logging.getLogger("raft.disk.leveldb")
@@ -55,14 +58,10 @@ def allow_info_log_rotation(info_log: Path) -> None:
     The file grows by about 1 KB per flush, and LevelDB rotates it only at startup. Without append
     mode, LevelDB would continue at its old offset after a truncation and leave a hole.
     """
-    with contextlib.suppress(OSError):  # without /proc, the file keeps growing
-        log_stat = info_log.stat()
-        for file in Path("/proc/self/fd").iterdir():
-            with contextlib.suppress(OSError):  # another thread closed the descriptor
-                number = int(file.name)
-                if os.path.samestat(os.fstat(number), log_stat):
-                    flags = fcntl.fcntl(number, fcntl.F_GETFL)
-                    fcntl.fcntl(number, fcntl.F_SETFL, flags | os.O_APPEND)
+    for descriptor in descriptors_of(info_log):
+        with contextlib.suppress(OSError):  # another thread closed the descriptor
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
 
 
 def rotate_info_log(info_log: Path) -> None:
@@ -140,7 +139,7 @@ def _truncate(file: Path, end: int) -> None:
     handle = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.ftruncate(handle, end)
-        os.fsync(handle)
+        sync_file(handle)
     finally:
         os.close(handle)
 
@@ -150,7 +149,7 @@ def _restore_tail(file: Path, at: int, data: bytes) -> None:
     handle = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.pwrite(handle, data, at)
-        os.fsync(handle)
+        sync_file(handle)
     finally:
         os.close(handle)
 

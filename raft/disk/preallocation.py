@@ -19,7 +19,6 @@ This is safe for the following reasons:
   corruption. `leveldb_files.py` distinguishes that case from real corruption.
 """
 
-import contextlib
 import errno
 import fcntl
 import logging
@@ -27,6 +26,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from labrpc.system.descriptors import descriptors_of
 from raft import file_checks
 
 log = logging.getLogger("raft.disk.log_room")
@@ -37,7 +37,6 @@ RECORD_BYTES: Final = 64
 """An upper estimate of the WAL overhead per batch and per row. If it is too low, LevelDB reaches
 the end of the zeros early and extends the file itself until more are written.
 """
-_DESCRIPTORS: Final = Path("/proc/self/fd")
 
 
 def newest_wal(path: Path) -> Path | None:
@@ -98,9 +97,4 @@ class WalPreallocator:
 
 def _descriptor_of(file: Path) -> int | None:
     """Return a descriptor with which this process has `file` open, or None."""
-    if _DESCRIPTORS.is_dir():
-        for descriptor in _DESCRIPTORS.iterdir():
-            with contextlib.suppress(OSError):  # closed in the meantime
-                if descriptor.readlink() == file.resolve():
-                    return int(descriptor.name)
-    return None
+    return next(iter(descriptors_of(file)), None)

@@ -12,13 +12,12 @@ import contextlib
 import errno
 import fcntl
 import os
-import resource
 from collections.abc import Callable
 from pathlib import Path
 from threading import Thread
-from threading import enumerate as threads
 from typing import Final, NoReturn
 
+from labrpc.system.resources import lower_native_thread_priority, open_file_limit
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import OutOfFiles, StorageFailed
 
@@ -84,7 +83,7 @@ def open_files_hint(error: BaseException) -> str:
             "damaged. Find the processes that hold the files, then restart this one"
         )
     if number == errno.EMFILE or _EMFILE_TEXT in text:
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = open_file_limit()
         return (
             f"This process reached its limit of {limit} open files. Nothing is damaged. "
             "Raise the limit with `ulimit -n` or systemd's LimitNOFILE, then restart it"
@@ -93,7 +92,6 @@ def open_files_hint(error: BaseException) -> str:
 
 
 _lock_fds: Final[set[int]] = set()
-_LOCKS: Final = Path("/proc/locks")
 
 
 def register_lock(handle: int) -> None:
@@ -107,24 +105,6 @@ def release_lock(handle: int) -> None:
         _lock_fds.remove(handle)
         fcntl.flock(handle, fcntl.LOCK_UN)  # closing is not enough; a new child may share the file
         os.close(handle)
-
-
-def describe_lock_holder(handle: int) -> str:
-    """Describe the holder of a file's lock for an error message, such as `process 4711`.
-
-    Return `another process` if the OS does not reveal it, as for a process in another container.
-    """
-    file = os.fstat(handle)
-    locked = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
-    try:
-        lines = _LOCKS.read_text(encoding="ascii").splitlines()
-    except OSError:
-        lines = []
-    for line in lines:  # 1: FLOCK  ADVISORY  WRITE 4711 fe:00:2146322 0 EOF
-        words = line.split()
-        if len(words) > 5 and (words[1], words[5]) == ("FLOCK", locked) and int(words[4]) > 0:
-            return f"process {words[4]}"
-    return "another process"
 
 
 def _close_locks() -> None:
@@ -143,42 +123,7 @@ it made the threads that serve clients wait for a time slice at every step on a 
 still gets at least a tenth of a core, which is enough for a node's maximum write rate.
 """
 
-_TASKS: Final = Path("/proc/self/task")
-
 
 def lower_thread_priority() -> None:
-    """Lower the priority of LevelDB's background thread. Only Linux has per-thread priorities.
-
-    The thread is identified as one that Python did not start but that has the name of a Python
-    thread, which it inherits from its creator. gRPC names its own threads. Before Python 3.14, all
-    Python threads have the process's name.
-    """
-    if not _TASKS.is_dir():
-        return
-    python_ids = {str(thread.native_id) for thread in threads()}
-    nice = max(os.getpriority(os.PRIO_PROCESS, 0), BACKGROUND_NICE)
-    names = {_thread_name(task) for task in python_ids | {str(os.getpid())}}
-    for task in _TASKS.iterdir():
-        if task.name not in python_ids and _thread_name(task.name) in names:
-            with contextlib.suppress(OSError):  # the thread has exited, or permission was denied
-                os.setpriority(os.PRIO_PROCESS, int(task.name), nice)
-
-
-def _thread_name(task: str) -> bytes | None:
-    """Return a thread's name, or None if it has exited.
-
-    The name is not decoded, because the kernel truncates it to 15 bytes.
-    """
-    try:
-        return (_TASKS / task / "comm").read_bytes()
-    except OSError:
-        return None
-
-
-def sync_directory(path: Path) -> None:
-    """Fsync a directory, which makes file creations, renames and deletions in it durable."""
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    """Lower the priority of LevelDB's background thread, if the system supports that."""
+    lower_native_thread_priority(BACKGROUND_NICE)

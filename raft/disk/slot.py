@@ -4,12 +4,12 @@ import asyncio
 import os
 from pathlib import Path
 
+from labrpc.system.durability import sync_data, sync_directory
 from raft.disk.process import (
     OnFailure,
     abort_process,
     error_text,
     open_files_hint,
-    sync_directory,
     to_storage_error,
 )
 from raft.disk.records import REJOIN_ADVICE
@@ -73,10 +73,7 @@ class FileSlot:
             written = os.pwrite(self._file, record, 0)
             if written != len(record):
                 raise OSError(f"only {written} of {len(record)} bytes were written")
-            if hasattr(os, "fdatasync"):
-                os.fdatasync(self._file)
-            else:
-                os.fsync(self._file)
+            sync_data(self._file)
         except BaseException as error:
             self._failed = error
             storage_error = to_storage_error(self.path, error)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
+from labrpc.system.durability import sync_file
 from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
@@ -183,14 +184,14 @@ class _NewFile(Output):
 
     def finish(self) -> None:
         assert self._file is not None, "the file was already discarded"
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         here = self._directory
         try:
             self._rename_into_place(here)
         except FileExistsError:
             raise self._exists_error() from None
         self._created_directory = False
-        os.fsync(here)
+        sync_file(here)
 
     def _rename_into_place(self, here: int) -> None:
         """Give the file its final name, or raise `FileExistsError` if that name exists."""

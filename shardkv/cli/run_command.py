@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import click
 
+from labrpc.system.processes import adopt_orphans
 from shardkv.cli import supervisor
 from shardkv.settings.sources import environment
 from shardkv.util.text import shown_path
@@ -48,7 +49,7 @@ async def run_while(
     """Run a program until it exits or its deadline passes.
 
     Args:
-        until: Returns the current deadline, on the clock of `supervisor.now`.
+        until: Returns the current deadline, on the clock of `monotonic_with_suspend`.
         variables: Additional environment variables.
         grace_seconds: Seconds from SIGTERM to SIGKILL.
         stdin: The program's standard input, or None to inherit this process's.
@@ -56,7 +57,7 @@ async def run_while(
     Returns:
         The status in the form of `Popen.returncode`, or None if the deadline passed.
     """
-    supervisor.adopt_orphans()  # in case the supervisor is killed
+    adopt_orphans()  # in case the supervisor is killed
     read_end, write_end = _pipe()
     result_read, result_write = _pipe()
     program = (sys.executable, "-I", "-S", supervisor.__file__, str(read_end), str(result_write))

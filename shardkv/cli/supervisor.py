@@ -1,16 +1,17 @@
 """A supervisor process between a lock or lease holder and the command that it runs.
 
-`run_command.py` runs this file as a separate program that uses only the standard library. It starts
+`run_command.py` runs this file as a separate program that imports only `labrpc.system`. It starts
 the command and becomes a subreaper (`PR_SET_CHILD_SUBREAPER`), so all of the command's descendants
 stay below it, even those that create a process group or session, or double-fork. It terminates them
-all when the latest deadline passes or its parent exits.
+all when the latest deadline passes or its parent exits. macOS has no subreapers, so a process whose
+parent has exited is not found there.
 
 The supervisor has its own process group, because programs such as `sudo` ignore signals from their
 own group, and so that terminal signals for the command do not reach it.
 
-It reads one instruction per line from a pipe: `until SECONDS` (on the clock of `now`) or `signal
-NUMBER`. On exit, it writes one result to a second pipe: `refused ERRNO`, `over`, or `ended STATUS`
-with the status in the form of `Popen.returncode`.
+It reads one instruction per line from a pipe: `until SECONDS` (by `monotonic_with_suspend`) or
+`signal NUMBER`. On exit, it writes one result to a second pipe: `refused ERRNO`, `over`, or `ended
+STATUS` with the status in the form of `Popen.returncode`.
 """
 
 import contextlib
@@ -19,13 +20,16 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from math import inf
 from pathlib import Path
 
-LINUX = sys.platform == "linux"
-SUBREAPER = 36
-"""`PR_SET_CHILD_SUBREAPER` from prctl(2)."""
+if __name__ == "__main__":  # Python was started in isolated mode and without site-packages.
+    sys.path.append(str(Path(__file__).parents[2]))
+
+from labrpc.system.clocks import monotonic_with_suspend
+from labrpc.system.processes import adopt_orphans, running_processes, wait_without_reaping
+
 POLL_SECONDS = 0.05
 POLL_SECONDS_MAX = 1.0
 """Longest wait between deadline checks, because timers do not advance during system suspend."""
@@ -34,19 +38,6 @@ IGNORED = (
     *(signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE),
     *(signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
 )
-
-
-def now() -> float:
-    """Return monotonic seconds, including time spent in system suspend where supported."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-def adopt_orphans() -> None:
-    """Make this process a subreaper, so that it inherits its orphaned descendants."""
-    if LINUX:
-        import ctypes
-
-        ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
 
 
 def new_group() -> int:
@@ -59,34 +50,14 @@ def new_group() -> int:
     os.close(writing)
     os.read(reading, 1)  # returns when the leader exits
     os.close(reading)
-    if hasattr(os, "waitid"):
-        os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)
+    wait_without_reaping(leader)
     return leader
-
-
-def processes() -> Iterator[tuple[int, int, int]]:
-    """Yield the PID, parent PID and process group of each running process."""
-    if LINUX:
-        for place in Path("/proc").glob("[0-9]*/stat"):
-            try:
-                state, parent, group = place.read_bytes().rpartition(b")")[2].split()[:3]
-            except OSError:
-                continue  # The process has exited.
-            if state != b"Z":
-                yield int(place.parent.name), int(parent), int(group)
-    else:  # On other systems, orphans are reparented to init and cannot be found.
-        import subprocess
-
-        data = subprocess.run(("/bin/ps", "-A", "-o", "pid=,ppid=,pgid="), stdout=-1, check=True)
-        for line in data.stdout.splitlines():
-            pid, above, its = map(int, line.split())
-            yield pid, above, its
 
 
 def descendants(root: int) -> dict[int, int]:
     """Return the running descendants of a process, mapped to their process groups."""
     children: dict[int, list[tuple[int, int]]] = {}
-    for pid, parent, group in processes():
+    for pid, parent, group in running_processes():
         children.setdefault(parent, []).append((pid, group))
     found: dict[int, int] = {}
     todo = [root]
@@ -181,7 +152,7 @@ class Supervisor:
         nothing = os.open(os.devnull, os.O_RDWR)
         for end in (0, 1):  # Do not keep the command's pipes open, so that its reader sees EOF.
             os.dup2(nothing, end)
-        while (left := self._deadline - now()) > 0:
+        while (left := self._deadline - monotonic_with_suspend()) > 0:
             ready = select.select((self._from_parent, woken), (), (), min(left, POLL_SECONDS_MAX))[
                 0
             ]

@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import click
 
 from labrpc.errors import RpcError
+from labrpc.system.durability import sync_directory, sync_file
 from raft import file_checks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
@@ -52,7 +53,6 @@ from shardkv.cli.request import (
 from shardkv.client.credentials import read_token_file
 from shardkv.cluster.admin import users as edits
 from shardkv.cluster.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
-from shardkv.datadir.cluster_file import sync_directory
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
 from shardkv.settings.secret_files import describe_invisible
@@ -768,7 +768,7 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
                 created.append(file)
                 stream.write(token.token + "\n")
                 stream.flush()
-                os.fsync(stream.fileno())
+                sync_file(stream.fileno())
             with suppress(PermissionError):  # A write-only directory cannot be opened to sync it.
                 sync_directory(file.absolute().parent)
 

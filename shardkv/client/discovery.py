@@ -1,13 +1,13 @@
 """Cluster discovery: find out which cluster the endpoints belong to, before any other request."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc.client.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_info
 from labrpc.grpc.tls import Tls
-from labrpc.transport import Address
+from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
@@ -37,6 +37,14 @@ _TRANSIENT: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNK
 
 class ClusterMismatch(ShardKVError):
     """The given endpoints belong to different clusters."""
+
+
+class Connection(NamedTuple):
+    """A cluster's ID, a transport to it that the caller must close, and a factory for more."""
+
+    cluster: bytes
+    transport: Transport
+    new_transport: Callable[[], Transport]
 
 
 async def find_cluster(

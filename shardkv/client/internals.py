@@ -127,7 +127,7 @@ class ClientInternals:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._default_timeout = timeout
-        self._cluster = cluster
+        self.cluster = cluster
         self._routing = routing
         self.engine = engine
         """The engine for plain reads and writes."""
@@ -210,7 +210,7 @@ class ClientInternals:
         lease, and thus on clocks: a leader confirms every read in a session with a quorum.
         """
         pending = Pending(self._loop.create_future(), encode_key(key))
-        pending.read_session = ReadSession(self._cluster)
+        pending.read_session = ReadSession(self.cluster)
         row: Row = await self.engine.run(pending, timeout)
         return row
 
@@ -236,7 +236,7 @@ class ClientInternals:
     def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[KeyVersion]":
         """Start a `put` and return its future, as `start_get` does."""
         future = self._loop.create_future()
-        pending = build_write(future, _PUT, key, value, None, None, None, self._cluster)
+        pending = build_write(future, _PUT, key, value, None, None, None, self.cluster)
         pending.expects_more = True
         return self.engine.submit(pending, None)
 
@@ -331,7 +331,7 @@ class ClientInternals:
         """Run a transaction whose checks and writes are already in their wire form."""
         pending = build_transaction(self._loop.create_future(), checks, writes)
         client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
-        pending.read_session = check_session(session, self._cluster)
+        pending.read_session = check_session(session, self.cluster)
         return client.transact(pending, timeout)
 
     async def txn_with_home(
@@ -486,7 +486,7 @@ class ClientInternals:
         """Atomically apply writes, some of which set a TTL."""
         check_transaction([Participant(ShardId(0), (), writes)])
         client = self.ttl_client(needs_fine_grained_ttl(writes))
-        session = check_session(session, self._cluster)
+        session = check_session(session, self.cluster)
         done = await client.write(writes, idempotency_digest(idempotency_key), session, timeout)
         return self.hints.record_writes(writes, done.versions)
 

@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 from labrpc import clock
 from labrpc.grpc import green_threads
+from labrpc.system.support import SIGNALS_INTERRUPT_LOCKS
 from raft.host.background import cancel_and_wait
 from shardkv.client import simulation_hooks
 from shardkv.client.engine.operation import consume_exception
@@ -36,7 +37,9 @@ CLOSE_SECONDS: Final = 10.0
 SIGNAL_CHECK_SECONDS: Final = 0.1
 """How often a caller of an embedded store wakes up to run signal handlers. Its loop often preempts
 it between releasing the GIL and going to sleep, and a signal that arrives then does not wake it.
+On Windows, no signal does, so the callers of a cluster client wake up too.
 """
+_JOB_WAIT_SECONDS: Final = -1 if SIGNALS_INTERRUPT_LOCKS else SIGNAL_CHECK_SECONDS
 
 Tasks = WeakSet["asyncio.Task[Any]"]
 _store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
@@ -164,7 +167,8 @@ class Inbox:
                 wake_up = _WakeUp()
                 self._loop.call_soon_threadsafe(self._drain, wake_up)
                 self._wake_up = wake_up
-            job.waiter.acquire()
+            while not job.waiter.acquire(timeout=_JOB_WAIT_SECONDS):
+                pass
         except BaseException:
             self._loop.call_soon_threadsafe(self._abandon, abandon)
             raise
@@ -353,7 +357,8 @@ class RunningStore(Generic[Client]):
         self._waiting_threads: set[int] = set()
         self._entered = False
         self._tasks: Tasks = WeakSet()
-        self._is_client, self._is_embedded = is_client, is_embedded
+        self._is_client = is_client
+        self._polls_for_signals = is_embedded or not SIGNALS_INTERRUPT_LOCKS
         if not is_client and green_threads.is_monkey_patched():
             raise InvalidArgument(
                 "cannot open an embedded store in a process that gevent or eventlet has "
@@ -460,7 +465,7 @@ class RunningStore(Generic[Client]):
     def _wait_for(self, result: LoopResult[T]) -> T:
         try:
             self._waiting_threads.add(threading.get_ident())
-            while self._is_embedded and not result.wait(SIGNAL_CHECK_SECONDS):
+            while self._polls_for_signals and not result.wait(SIGNAL_CHECK_SECONDS):
                 pass
             return result.result()
         except BaseException:

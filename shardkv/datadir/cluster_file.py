@@ -14,6 +14,7 @@ from typing import Final
 
 from ruamel.yaml import YAML
 
+from labrpc.system.durability import sync_directory, sync_file
 from raft.core.membership import VOTERS_MAX
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.limits import SAFE_REPLICAS
@@ -119,18 +120,9 @@ def replace_file(path: Path, content: str | bytes, *, mode: int = 0o666) -> None
     with os.fdopen(handle, "wb") as stream:
         stream.write(content.encode() if isinstance(content, str) else content)
         stream.flush()
-        os.fsync(stream.fileno())
+        sync_file(stream.fileno())
     temp.replace(path)
     sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Fsync a directory to make its entries durable."""
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def read(path: Path) -> ClusterFile:

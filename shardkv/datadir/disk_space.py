@@ -22,10 +22,10 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from labrpc.system.files import allocate
 from raft import file_checks
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.limits import MIB
-from shardkv.util import portable
 
 log = logging.getLogger("shardkv.disk_space")
 
@@ -221,7 +221,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
         return 0
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        portable.allocate(handle, size)
+        allocate(handle, size)
     except OSError as error:  # not enough free space after all, so continue without it
         log.warning("failed to create a ballast file of %d bytes: %s", size, error.strerror)
         path.unlink()

@@ -18,6 +18,7 @@
     new                   empty; exists until the node gets its first replica
 
 The directory is created under a temporary name and then renamed, so it is complete if it exists.
+`in_place.py` gives an embedded store the same guarantee.
 """
 
 import asyncio
@@ -27,12 +28,14 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from labrpc.system.durability import sync_directory
+from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
 from raft.disk.large_values import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
@@ -41,7 +44,6 @@ from raft.disk.log_store import LogStore
 from raft.disk.process import (
     OnFailure,
     abort_process,
-    describe_lock_holder,
     register_lock,
     release_lock,
 )
@@ -52,7 +54,7 @@ from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable
 from raft.types import NodeId
 from shardkv.datadir import access_file, cluster_file, location_check, node_secret, shard_count
-from shardkv.datadir.cluster_file import replace_file, sync_directory
+from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
 from shardkv.datadir.stored_level import check_levels
 from shardkv.limits import SHARDS_DEFAULT
@@ -82,6 +84,8 @@ LAST_KEY: Final = b"\xff" * 32
 NEW_NODE_HINT: Final = "remove the directory and add a new node to the cluster"
 TEMP_SUFFIX: Final = ".shardkv-making"
 """The name suffix of a directory that is still being created."""
+READY_DIRECTORY: Final = ".shardkv-ready"
+"""The subdirectory from which a new embedded store's files move into place (`in_place.py`)."""
 CREATE_LOCK_SECONDS: Final = 30.0
 ROWS_PER_CHECK: Final = 16
 YIELD_SECONDS: Final = 0.02
@@ -97,7 +101,9 @@ def exists(directory: Path) -> bool:
     """
     try:
         names = (SETTINGS_FILE, LOG_DATABASE)
-        return any(file_checks.exists(directory / name) for name in names)
+        has_files = any(file_checks.exists(directory / name) for name in names)
+        # In this order, the checks cannot report a store that another process is still creating.
+        return has_files and not file_checks.exists(directory / READY_DIRECTORY)
     except OSError as error:
         hint = (
             "; run this command as the user that created the directory"
@@ -186,30 +192,49 @@ def create(
     reject_mount_point(directory)
     with location_check.as_data_unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
-    with _lock_parent(directory.parent), location_check.as_data_unusable(directory):
+    with creation_lock(directory.parent), location_check.as_data_unusable(directory):
         if exists(directory):
             raise DataUnusable(f"{directory}: already contains a node; nothing was changed")
-        if file_checks.entries(directory):
-            raise DataUnusable(
-                f"{directory}: is not empty and does not contain a node; nothing was changed. "
-                "Use a new or empty directory"
-            )
+        check_empty(directory)
         temp = directory.with_name(f".{directory.name}{TEMP_SUFFIX}")  # only shardkv uses this name
         if location_check.is_present(temp):  # left by an interrupted attempt
             shutil.rmtree(temp)
-        temp.mkdir(mode=0o700)
-        asyncio.run(_create_databases(temp, NodeIdentity(cluster, NodeId(str(settings["node"])))))
-        heading = "Settings for this node. Run `shardkv node --help` to list all keys."
-        replace_file(temp / SETTINGS_FILE, sources.render(settings, heading))
-        shard_count.save(temp, int(str(settings.get("shards", SHARDS_DEFAULT))))
-        if secret:
-            node_secret.write(temp, secret)
-        if generated_id:
-            replace_file(temp / BOOTSTRAP_NODE_FILE, "")
-        replace_file(temp / NEW_FILE, "")
-        replace_file(temp / access_file.FILE, "", mode=0o600)
+        write_new_node(
+            temp, cluster=cluster, settings=settings, generated_id=generated_id, secret=secret
+        )
         temp.rename(directory)
         sync_directory(directory.parent)
+
+
+def check_empty(directory: Path, ignored: Collection[str] = ()) -> None:
+    """Raise `DataUnusable` if a directory has entries other than those named in `ignored`."""
+    if any(entry.name not in ignored for entry in file_checks.entries(directory)):
+        raise DataUnusable(
+            f"{directory}: is not empty and does not contain a node; nothing was changed. "
+            "Use a new or empty directory"
+        )
+
+
+def write_new_node(
+    temp: Path,
+    *,
+    cluster: bytes,
+    settings: Mapping[str, object],
+    generated_id: bool = False,
+    secret: bytes = b"",
+) -> None:
+    """Create the directory `temp` with a new node's files. See `create` for the arguments."""
+    temp.mkdir(mode=0o700)
+    asyncio.run(_create_databases(temp, NodeIdentity(cluster, NodeId(str(settings["node"])))))
+    heading = "Settings for this node. Run `shardkv node --help` to list all keys."
+    replace_file(temp / SETTINGS_FILE, sources.render(settings, heading))
+    shard_count.save(temp, int(str(settings.get("shards", SHARDS_DEFAULT))))
+    if secret:
+        node_secret.write(temp, secret)
+    if generated_id:
+        replace_file(temp / BOOTSTRAP_NODE_FILE, "")
+    replace_file(temp / NEW_FILE, "")
+    replace_file(temp / access_file.FILE, "", mode=0o600)
 
 
 def reject_mount_point(directory: Path) -> None:
@@ -245,7 +270,7 @@ def count_restart(directory: Path) -> int:
 
 
 @contextmanager
-def _lock_parent(parent: Path) -> Iterator[None]:
+def creation_lock(parent: Path) -> Iterator[None]:
     """Lock `parent` so that only one process at a time creates a directory in it.
 
     The OS releases the lock when the process exits, and no lock file is left behind.

@@ -36,6 +36,7 @@ from httptools import (
 
 from labrpc.grpc.direct.tls_port import SILENT_SECONDS, TlsPort, has_certificate
 from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, enable_keepalive, socket_of, unacked_data
+from labrpc.system.resources import open_file_limit
 from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
@@ -54,7 +55,7 @@ from shardkv.http.limits import (
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
 from shardkv.http.problems import MEDIA_TYPE, BadRequest, Problem, internal_error, retry_after
 from shardkv.node.auth.node_tls import peer_certificate_names
-from shardkv.node.open_files import connection_limits, open_file_limit
+from shardkv.node.open_files import connection_limits
 
 log = logging.getLogger("shardkv.http.wire")
 app_log = logging.getLogger("uvicorn.error")

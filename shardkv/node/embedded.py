@@ -39,7 +39,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.client.internals import internals_of
-from shardkv.datadir import node_directory, shard_count
+from shardkv.datadir import in_place, node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
@@ -130,7 +130,7 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
     therefore takes precedence, so that its owner never gets an empty store in its place.
     """
     if os.fspath(path) != MEMORY:
-        return Path(path).absolute()  # the working directory may change while the store is open
+        return _expand_home(path).absolute()  # The working directory may change later.
     try:
         if not file_checks.is_dir(MEMORY):
             return None
@@ -148,6 +148,26 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
         MEMORY,
     )
     return directory
+
+
+def _expand_home(path: str | PathLike[str]) -> Path:
+    """Expand a leading `~`, unless a version before 0.8.0 has created a store under that name."""
+    literal = Path(path)
+    expanded = Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib would expand `./~` too
+    if expanded == literal or not os.access(".", os.X_OK):
+        return expanded
+    try:
+        if not node_directory.exists(literal):
+            return expanded
+    except raft.errors.DataUnusable as error:
+        raise DataUnusable(str(error)) from error
+    log.warning(
+        "opening the existing store %s instead of %s. Move it there, or open './%s' to keep it",
+        literal.absolute(),
+        expanded,
+        literal,
+    )
+    return literal
 
 
 @asynccontextmanager
@@ -181,30 +201,22 @@ def _storage_error_message(error: BaseException) -> str:
 async def _open_on_disk(
     directory: Path, shards: int | None, timeout: float
 ) -> AsyncIterator[Clerk]:
-    if not node_directory.exists(directory):
-        await asyncio.get_running_loop().run_in_executor(None, _create_directory, directory, shards)
-    try:
-        lock = node_directory.NodeLock(directory)
-    except DataInUse as error:
-        raise StoreInUse(os.fspath(directory)) from error
-    try:
-        async with _open_locked(directory, shards, timeout) as clerk:
-            yield clerk
-    finally:
-        lock.release()
+    async with AsyncExitStack() as stack:
+        try:
+            if not node_directory.exists(directory):
+                loop = asyncio.get_running_loop()
+                await loop.run_in_executor(None, _create_directory, directory, shards)
+            stack.callback(node_directory.NodeLock(directory).release)
+            clerk = await stack.enter_async_context(_open_locked(directory, shards, timeout))
+        except DataInUse as error:  # The directory and each database have their own locks.
+            raise StoreInUse(os.fspath(directory)) from error
+        yield clerk
 
 
 def _create_directory(directory: Path, shards: int | None) -> None:
     """Create the store's directory. Call this in a thread: it blocks and runs an event loop."""
     settings = {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
-    try:
-        node_directory.create(directory, cluster=secrets.token_bytes(16), settings=settings)
-    except raft.errors.DataUnusable:
-        if not node_directory.exists(directory):
-            raise
-        # Another process created it first. The lock detects whether it is still open.
-    except OSError as error:
-        raise DataUnusable(f"{directory}: cannot create a store: {error}") from error
+    in_place.ensure_created(directory, cluster=secrets.token_bytes(16), settings=settings)
 
 
 @asynccontextmanager

@@ -4,8 +4,6 @@ Connections and LevelDB tables both use file descriptors, and a node whose stora
 file must exit. The ports together therefore get only part of the limit.
 """
 
-import resource
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from labrpc.limits import CONNECTIONS_MAX, RESERVED_CONNECTIONS, PortLimits
@@ -31,24 +29,6 @@ class ConnectionLimits(NamedTuple):
     clients: PortLimits
     peers: PortLimits
     http: int
-
-
-def open_file_limit() -> int:
-    """Return the number of files that this process may open."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return soft if soft != resource.RLIM_INFINITY else 2**30
-
-
-def raise_open_file_limit() -> int:
-    """Raise the soft limit to the hard limit, and return the resulting limit.
-
-    The default is low for the sake of programs that use `select`, which shardkv does not.
-    """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with suppress(ValueError, OSError):  # macOS and some sandboxes refuse; keep the limit
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return open_file_limit()
 
 
 def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:

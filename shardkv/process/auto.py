@@ -28,8 +28,8 @@ from labrpc.grpc.client import discovery
 from labrpc.grpc.client.discovery import fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
+from labrpc.system.processes import describe_lock_holder
 from labrpc.transport import Address
-from raft.disk.process import describe_lock_holder
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient

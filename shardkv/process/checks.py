@@ -4,6 +4,7 @@ import logging
 import shutil
 from pathlib import Path
 
+from labrpc.system.resources import raise_open_file_limit
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
 from shardkv.datadir.disk_space import OPENING_BYTES, release_ballast
@@ -29,7 +30,7 @@ def check_resources(directory: Path) -> None:
         ConfigError: The open file limit is too low.
         DataUnusable: The disk is nearly full.
     """
-    files = open_files.raise_open_file_limit()
+    files = raise_open_file_limit()
     if files < open_files.FILES_MIN:
         raise ConfigError(
             f"the open file limit is {files}, but a node needs at least "

@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from labrpc.grpc.addresses import listen_when_free
 from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
+from labrpc.system.resources import raise_open_file_limit
 from labrpc.transport import Address
 from shardkv import aio
 from shardkv.access.tokens import ANONYMOUS, Credential
@@ -28,7 +29,6 @@ from shardkv.errors import Unauthenticated, Unavailable
 from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
-from shardkv.node import open_files
 from shardkv.node.auth.node_tls import reloading_context
 from shardkv.process.run import loop_factory, tune_garbage_collector, watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
@@ -63,7 +63,7 @@ class GatewayConfig:
 
 def run(config: GatewayConfig, report: Callable[[str], None]) -> None:
     """Serve until SIGINT or SIGTERM, calling `report` with the URL once clients are accepted."""
-    open_files.raise_open_file_limit()
+    raise_open_file_limit()
     if not (config.scripts and has_lua()):
         log.warning("%s", NO_LUA if config.scripts else DISABLED)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:

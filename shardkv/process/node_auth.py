@@ -11,6 +11,7 @@ from typing import TypeVar
 from labrpc.address_book import AddressBook
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
+from labrpc.system.resources import open_file_limit
 from labrpc.transport import Address
 from shardkv.datadir import node_directory, node_secret
 from shardkv.group.server.authorization import AuthorizingService
@@ -81,7 +82,7 @@ class NodeAuth:
     ) -> tuple[GrpcTransport, GrpcTransport]:
         """Create the client and peer transports."""
         config, tls = self._config, self.tls
-        shares = open_files.connection_limits(open_files.open_file_limit(), tls=tls is not None)
+        shares = open_files.connection_limits(open_file_limit(), tls=tls is not None)
         known = self.known_nodes if tls is not None and config.tls_client_auth else None
 
         def make(endpoint: AuditEndpoint, address: str, limits: PortLimits) -> GrpcTransport:

@@ -16,6 +16,8 @@ import sys
 from struct import pack
 from typing import TYPE_CHECKING, Final
 
+from labrpc.system.descriptors import reopen_nonblocking
+
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
@@ -104,25 +106,11 @@ def _set_nonblocking(descriptor: int) -> None:
         _set_send_timeout(descriptor)
     elif stat.S_ISFIFO(kind):
         try:
-            _reopen_nonblocking(descriptor)
+            reopen_nonblocking(descriptor)
         except OSError:  # The pipe belongs to another user or has no reader.
             os.set_blocking(descriptor, False)
     elif stat.S_ISCHR(kind):
-        _reopen_nonblocking(descriptor)
-
-
-def _reopen_nonblocking(descriptor: int) -> None:
-    """Reopen a pipe or terminal as non-blocking for this process only.
-
-    `O_NONBLOCK` belongs to the open file description, which the shell and other processes may
-    share.
-    """
-    flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-    own = os.open(f"/proc/self/fd/{descriptor}", flags)
-    try:
-        os.dup2(own, descriptor)
-    finally:
-        os.close(own)
+        reopen_nonblocking(descriptor)
 
 
 def _set_send_timeout(descriptor: int) -> None:

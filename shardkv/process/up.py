@@ -43,6 +43,8 @@ from typing import Any, Final
 
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
+from labrpc.system.durability import sync_directory
+from labrpc.system.processes import process_descriptor
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
@@ -74,7 +76,6 @@ from shardkv.process import child_lock
 from shardkv.protocol.admin import Statuses, leader_of
 from shardkv.settings import sources, tls
 from shardkv.settings.table import ConfigError, NodeConfig
-from shardkv.util import portable
 
 log = logging.getLogger("shardkv.launcher")
 START_SECONDS: Final = 180.0
@@ -135,7 +136,7 @@ class ExternalProcess(NodeProcess):
         """Attach to the process, or raise `ProcessLookupError` if it has already exited."""
         super().__init__(name, entry, shared)
         self._pid = pid
-        self._handle = portable.process_descriptor(pid)
+        self._handle = process_descriptor(pid)
         self._has_ended = False
 
     def exit_reason(self) -> str:
@@ -534,7 +535,7 @@ class Launcher:
         await operator.bootstrap_groups(initial_groups, deadline=deadline, progress=self._warn)
         await finish(mark.parent / self._file.controller[0])
         mark.unlink()
-        cluster_file.sync_directory(mark.parent)
+        sync_directory(mark.parent)
 
     async def _announce_nodes(
         self, names: Sequence[str], transport: GrpcTransport, deadline: float

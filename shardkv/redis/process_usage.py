@@ -1,22 +1,17 @@
 """The memory and CPU time of the gateway's process, as fields of `INFO`."""
 
 import resource
-import sys
-from pathlib import Path
+
+from labrpc.system.resources import resident_bytes
 
 
 def memory_fields() -> dict[str, object]:
     """Report the resident set size. The data is on the nodes, so none of it is included."""
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    peak *= 1 if sys.platform == "darwin" else 1024
-    try:
-        resident = int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
-    except OSError:  # Without /proc, only the peak is known.
-        resident = peak
+    resident, peak = resident_bytes()
     sizes = {
         "used_memory": resident,
         "used_memory_rss": resident,
-        "used_memory_peak": max(peak, resident),
+        "used_memory_peak": peak,
     }
     fields: dict[str, object] = {}
     for name, size in sizes.items():

@@ -6,14 +6,13 @@ immutable segment.
 """
 
 import os
-import resource
 import secrets
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
+from labrpc.system.resources import limit_address_space
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
@@ -39,9 +38,7 @@ ABSENT: Final = ReadRow(None, 0, None)
 
 
 def main() -> None:
-    # This fails on macOS, or if the limit is lower already. Lua's own memory limit still applies.
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    limit_address_space(MEMORY_BYTES_MAX)  # Lua's own memory limit applies in any case.
     sys.stdout.buffer.write(b"!")
     sys.stdout.buffer.flush()
     cache = ValueCache(CACHE_BYTES_MAX)

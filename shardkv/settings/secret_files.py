@@ -11,6 +11,7 @@ import unicodedata
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
+from labrpc.system.files import describe_user
 from shardkv.settings import values
 from shardkv.settings.values import PATH_CHARACTERS_MAX, ConfigError
 from shardkv.util import pem, text_files
@@ -85,7 +86,7 @@ def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
     except (OSError, ValueError) as error:
         why = f"cannot be read: {getattr(error, 'strerror', None) or 'the path is not valid'}"
         if isinstance(error, PermissionError):
-            why += f"; make it readable by the current user (UID {os.geteuid()})"
+            why += f"; make it readable by {describe_user()}"
         elif not is_public and display_name(file) == HIDDEN_NAME:
             why += "; specify the path of a file that contains the secret"
     else:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from labrpc.grpc.client.diagnosis import certificate_problem
 from labrpc.grpc.tls import TlsMaterial
-from shardkv.util.portable import private_file
+from labrpc.system.files import private_file
 
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 """An OpenSSL verification flag that Python does not expose."""

@@ -8,10 +8,11 @@ import os
 import ssl
 from os import PathLike
 from pathlib import Path
-from stat import S_IMODE, S_IRWXO
+from stat import S_IRWXO
 from typing import Final
 
 from labrpc.grpc.tls import TlsMaterial
+from labrpc.system.files import permission_bits
 from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls_contexts import load_own_certificate
@@ -186,7 +187,8 @@ def _load_error(material: TlsMaterial) -> ssl.SSLError | None:
 
 def _check_mode(key: Source) -> None:
     file = file_of(key)
-    if file is not None and (mode := S_IMODE(file.stat().st_mode)) & FORBIDDEN_KEY_MODE:
+    mode = None if file is None else permission_bits(file)
+    if mode is not None and mode & FORBIDDEN_KEY_MODE:
         raise ConfigError(
             f"tls_key: {place(key)}: has mode {mode:04o}, which gives other users access; run "
             f"`chmod 600 {place(key)}`"

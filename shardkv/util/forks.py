@@ -1,7 +1,8 @@
 """Fork detection, so that a child process does not use a store that its parent opened."""
 
-import os
 from typing import Final
+
+from labrpc.system.support import register_at_fork
 
 FORKED_MESSAGE: Final = (
     "a store can be used only by the process that opened it; open a separate one in each process"
@@ -23,4 +24,4 @@ def _on_fork() -> None:
     _forks += 1
 
 
-os.register_at_fork(after_in_child=_on_fork)
+register_at_fork(after_in_child=_on_fork)

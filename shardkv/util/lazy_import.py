@@ -8,7 +8,6 @@ fork therefore waits until no other thread is inside `fork_safe`.
 # logging holds its lock across a fork, and an import may need that lock. Fork hooks run in reverse
 # order of registration, so importing logging first makes our hook wait before the lock is taken.
 import logging  # noqa: F401
-import os
 import threading
 import time
 from _thread import RLock
@@ -17,6 +16,8 @@ from contextlib import contextmanager
 from importlib import import_module
 from types import ModuleType
 from typing import Final
+
+from labrpc.system.support import register_at_fork
 
 FORK_WAIT_SECONDS_MAX: Final = 10.0
 """Maximum time that a fork waits.
@@ -66,6 +67,6 @@ def _after_fork_in_child() -> None:
     _gate.release()
 
 
-os.register_at_fork(
+register_at_fork(
     before=_before_fork, after_in_parent=_gate.release, after_in_child=_after_fork_in_child
 )

@@ -10,9 +10,7 @@
 
 import errno
 import os
-import re
 import secrets
-import select
 import shutil
 import socket
 import stat
@@ -25,9 +23,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Final, Self
 
+from labrpc.system import descriptors
+from labrpc.system.durability import sync_file
+from labrpc.system.files import allocate, copy_owner
+from labrpc.system.sockets import unix_family
 from raft import file_checks
 from shardkv.limits import KIB
-from shardkv.util import portable
 
 STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"
@@ -36,11 +37,6 @@ LINKS_MAX: Final = 40
 POLL_SECONDS: Final = 0.1
 """How often a writer that is waiting for a reader checks whether it was discarded."""
 BUFFER_BYTES: Final = 64 * KIB
-_OPEN_FILES: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
-"""The directories that list a process's open descriptors. Their links are not real paths.
-
-On macOS and the BSDs, `/dev/fd` is a real directory that lists this process's open files.
-"""
 
 
 class Output(ABC):
@@ -98,8 +94,7 @@ def descriptor_of(path: str | os.PathLike[str]) -> int | None:
     if path == STANDARD_OUTPUT:
         return 1
     target = _resolve_links(Path(path))
-    found = _OPEN_FILES.fullmatch(str(target.parent))
-    is_own = found is not None and (found[1] is None or int(found[1]) == os.getpid())
+    is_own = descriptors.process_listed_by(target.parent) == os.getpid()
     return int(target.name) if is_own and target.name.isdigit() else None
 
 
@@ -117,7 +112,7 @@ def _resolve_links(path: Path) -> Path:
     """Resolve symbolic links, stopping at a link to a process's open descriptor."""
     for _ in range(LINKS_MAX):
         path = path.parent.resolve() / path.name
-        if _OPEN_FILES.fullmatch(str(path.parent)) or not file_checks.is_symlink(path):
+        if descriptors.process_listed_by(path.parent) or not file_checks.is_symlink(path):
             return path
         path = path.parent / path.readlink()
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
@@ -125,7 +120,7 @@ def _resolve_links(path: Path) -> Path:
 
 def _is_replaceable(target: Path) -> bool:
     """Return whether a path is a regular file that can be replaced, or does not exist yet."""
-    if _OPEN_FILES.fullmatch(str(target.parent)):
+    if descriptors.process_listed_by(target.parent):
         return False  # the process that has it open would not see a replacement
     return file_checks.is_file(target) or not file_checks.exists(target)
 
@@ -156,7 +151,7 @@ class _Stream(Output):
         handle = self._ensure_open()
         rest = memoryview(buffer)
         while rest:
-            if not portable.wait_writable(handle, POLL_SECONDS):
+            if not descriptors.wait_writable(handle, POLL_SECONDS):
                 self._raise_if_discarded()
                 continue
             with self._lock:
@@ -182,17 +177,16 @@ class _Stream(Output):
             self._raise_if_discarded()
             if not self._piece_bytes:
                 is_regular = stat.S_ISREG(os.fstat(self._handle).st_mode)
-                # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
-                self._piece_bytes = BUFFER_BYTES if is_regular else select.PIPE_BUF
+                self._piece_bytes = BUFFER_BYTES if is_regular else descriptors.PIPE_BYTES
             return self._handle
 
     def _open_target(self, target: Path) -> int:
         mode = target.stat().st_mode
         if stat.S_ISSOCK(mode):
-            with socket.socket(socket.AF_UNIX) as connected:
+            with socket.socket(unix_family()) as connected:
                 connected.connect(str(target))
                 return connected.detach()
-        flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+        flags = descriptors.STREAM_FLAGS
         if stat.S_ISREG(mode):  # another process has it open and keeps writing to it
             flags |= os.O_APPEND
         while True:
@@ -212,9 +206,9 @@ class _Stream(Output):
 class _Replacement(Output):
     """Output to a regular or new file, through a temporary file that is renamed into place.
 
-    A rename is not possible if the old file has hard links or an owner that cannot be preserved, or
-    if its file system or directory forbids it. Such a file is overwritten at the end instead, after
-    enough space has been allocated.
+    A rename is not possible if the old file has hard links, if its owner or its Windows ACL cannot
+    be preserved, or if its file system or directory forbids it. Such a file is overwritten at the
+    end instead, after enough space has been allocated.
     """
 
     def __init__(self, target: Path) -> None:
@@ -244,10 +238,7 @@ class _Replacement(Output):
         if self._temp_path is None:
             return False
         try:
-            new = self._temp_path.stat()  # It may have inherited its directory's group and ACL.
-            if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-                os.chown(self._temp_path, old.st_uid, old.st_gid)
-            portable.remove_acl(self._temp_path)
+            copy_owner(old, self._temp_path)
             shutil.copystat(self._target, self._temp_path)
             os.utime(self._temp_path)
         except OSError:
@@ -259,15 +250,15 @@ class _Replacement(Output):
 
     def finish(self) -> None:
         self._file.flush()
-        if self._old is not None:  # otherwise a power failure could lose both the old and new data
-            os.fsync(self._file.fileno())
+        if self._old is None and self._temp_path is not None:
+            self._file.close()  # Windows cannot rename an open file.
+            self._temp_path.replace(self._target)
+            self._temp_path = None
+            return
+        sync_file(self._file.fileno())  # Otherwise a power failure could lose both versions.
         if self._temp_path is not None and self._can_rename:
-            try:
+            with suppress(OSError):  # The file may be a mount point, which can be overwritten.
                 self._temp_path.replace(self._target)
-            except OSError:
-                if self._old is None:
-                    raise
-            else:
                 self._temp_path = None
                 return
         self._overwrite_in_place()
@@ -279,7 +270,7 @@ class _Replacement(Output):
             before = os.fstat(out.fileno()).st_size
             if size > before:
                 try:
-                    portable.allocate(out.fileno(), size)
+                    allocate(out.fileno(), size)
                 except OSError:
                     out.truncate(before)
                     raise

@@ -13,6 +13,7 @@ from bench.clients import HEADLINE_ROWS, ROWS
 from bench.failover import outage_seconds
 from bench.measuring import CpuWatch, quantile, save
 from bench.pages import features, headline
+from tests.support.platforms import needs_linux
 
 
 def rounds(*rates: float, **changes: Any) -> list[dict[str, Any]]:
@@ -208,6 +209,7 @@ def test_the_outage_is_the_longest_gap_that_ends_after_the_kill() -> None:
 
 
 @pytest.mark.parametrize("given", ["found", "found.json"])
+@needs_linux("/proc")
 def test_a_result_is_written_to_any_path(tmp_path: Path, given: str) -> None:
     out = save(str(tmp_path / "new" / given), {"out": given}, rows=[1 / 3])
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.formats.interface import facts
+from tests.support.platforms import IS_LINUX
 
 KEPT = sorted(Path(__file__).parent.glob("interface-*.txt"))
 
@@ -41,6 +42,8 @@ def test_a_parameter_may_become_optional_but_not_required() -> None:
 @pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
 def test_recorded_public_interface_is_still_provided(kept: Path, today: set[str]) -> None:
     missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today)]
+    if not IS_LINUX:  # The Prometheus client reads these from /proc.
+        missing = [fact for fact in missing if not fact.startswith("metric process_")]
 
     assert not missing, "\n".join(missing)
 

@@ -20,6 +20,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
 from tests.support.direct import HOST, PATIENCE, offered
+from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 from tests.support.wire import (
     CLUSTER,
@@ -420,6 +421,7 @@ def test_port_that_stays_borrowed_is_reported_as_in_use(
     run(scenario())
 
 
+@needs_linux("abstract Unix sockets")
 def test_peers_that_never_connect_cannot_keep_a_server_from_starting(go: Run, base: int) -> None:
     async def scenario() -> None:
         async with fixed(base) as port, asyncio.timeout(SOON):

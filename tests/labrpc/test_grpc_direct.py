@@ -17,6 +17,7 @@ from labrpc.grpc.direct.direct import KEY_BYTES, DirectConnectFailed, DirectConn
 from labrpc.grpc.direct.direct_port import DirectPort
 from labrpc.limits import MESSAGE_BYTES_MAX
 from tests.support.direct import HOST, pair
+from tests.support.platforms import needs_linux
 from tests.support.wire import (
     SOON,
     Fake,
@@ -483,6 +484,7 @@ def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     go(scenario())
 
 
+@needs_linux("TCP_KEEPIDLE")
 def test_direct_connections_enable_tcp_keepalive() -> None:
     async def scenario() -> None:
         async with pair() as (here, there):

@@ -22,6 +22,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, PortLimits
 from labrpc.transport import Address
 from tests.support.certs import Authority
+from tests.support.platforms import needs_linux
 from tests.support.steady_loop import run_steadily
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, Wire, client, echo, run, server, until
 
@@ -180,6 +181,7 @@ def resolves_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
 
 
+@needs_linux("several loopback addresses")
 def test_each_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first address refuses, and the second accepts but never answers."""
     monkeypatch.setattr(resolver, "NEXT_ADDRESS_SECONDS", 0.01)
@@ -198,6 +200,7 @@ def test_each_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPatch) -> Non
     run(scenario())
 
 
+@needs_linux("several loopback addresses")
 def test_a_host_whose_addresses_all_refuse_is_reported_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

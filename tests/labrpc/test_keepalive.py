@@ -15,6 +15,7 @@ import pytest
 
 from labrpc.grpc.keepalive import UnackedData, unacked_data
 from labrpc.transport import Address
+from tests.support.platforms import needs_linux
 from tests.support.wire import client, run, server
 
 MIB = 1024 * 1024
@@ -47,6 +48,7 @@ def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield here, there
 
 
+@needs_linux("TCP_INFO")
 def test_unacked_data_is_read_from_the_kernel(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:

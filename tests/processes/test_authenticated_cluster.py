@@ -27,6 +27,7 @@ from shardkv.client.credentials import read_token_file
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import PermissionDenied
 from tests.support.auth_setup import add_user, as_ops, protect
+from tests.support.platforms import require_linux
 from tests.support.ports import free_base_port
 from tests.support.processes import (
     PROGRAM,
@@ -94,6 +95,7 @@ def test_secrets_never_leak_into_output_files_or_traces(tmp_path: Path) -> None:
 
 
 def hunt(cluster: Cluster, spans: list[bytes]) -> None:
+    require_linux("/proc")
     here, backup = cluster.endpoints[0], cluster.directory / "backup"
     file = add_user(cluster, "web", "--write", "a", "--write", "job", **ADMIN)
     web, wrong = read_token_file(file), Credential("web", b"a wrong token of the user web..."[:32])

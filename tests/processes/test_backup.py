@@ -29,6 +29,7 @@ from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, SessionId
 from tests.support.load import Load
+from tests.support.platforms import needs_linux
 from tests.support.processes import (
     PROGRAM,
     ROOT,
@@ -292,6 +293,7 @@ def test_killed_backup_leaves_a_partial_directory_that_the_next_removes(
 # Bad inputs
 
 
+@needs_linux("/dev/full")
 def test_invalid_backup_destination_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     """The command fails immediately and leaves nothing behind."""
     (tmp_path / "file").write_text("mine")

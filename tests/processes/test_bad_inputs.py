@@ -52,6 +52,7 @@ from shardkv.types import (
     Row,
     SessionId,
 )
+from tests.support.platforms import require_linux
 from tests.support.processes import (
     Cluster,
     Seen,
@@ -111,6 +112,7 @@ async def facts_of(cluster: Cluster) -> ClusterState:
 
 def resident(cluster: Cluster) -> int:
     """Return the resident memory of all nodes, in bytes."""
+    require_linux("/proc")
     statms = [Path(f"/proc/{node.pid}/statm").read_text() for node in cluster.nodes.values()]
     return sum(int(statm.split()[1]) * 4096 for statm in statms)
 

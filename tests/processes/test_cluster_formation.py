@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certs import Authority, variables
+from tests.support.platforms import needs_linux
 from tests.support.pods import ASK_SECONDS, CheckedLoad, Pods, why_not
 from tests.support.processes import Cluster, environment, is_running, run_program, wait_for
 
@@ -268,6 +269,7 @@ def test_second_process_on_a_volume_is_rejected(pods: Pods) -> None:
     assert "in use by process " in second.err
 
 
+@needs_linux("/proc")
 def test_missing_or_conflicting_settings_are_reported(tmp_path: Path) -> None:
     data = {"SHARDKV_DATA": str(tmp_path / "node"), "SHARDKV_NODE": "kv-0"}
 

@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
+from tests.support.platforms import needs_linux
 from tests.support.processes import Cluster, run, running
+
+pytestmark = needs_linux("/proc")
 
 MEASURE_SECONDS = 5.0
 MEMORY_BYTES_MAX = 100 * 1000 * 1000

@@ -12,6 +12,7 @@ import pytest
 
 from shardkv.cli.failures import Exit
 from shardkv.datadir import node_directory
+from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.timeouts import Stopwatch
 
@@ -50,6 +51,7 @@ def test_ctrl_c_ends_a_command_at_once(command: list[str], said: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may make process namespaces")
+@needs_linux("/proc")
 def test_sigterm_ends_a_command_that_is_a_container_s_first_process() -> None:
     """PID 1 gets no signal without a handler, so it would run until its container is killed."""
     with socket.socket() as silent:

@@ -22,6 +22,7 @@ from shardkv.protocol.kv import KV, Get, Status, decode_reply, encode_frame
 from tests.support.load import Load
 from tests.support.processes import (
     Cluster,
+    command_lines,
     processes_naming,
     run,
     running,
@@ -153,7 +154,7 @@ def test_the_nodes_end_when_up_is_killed_and_up_resumes(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         run(write(cluster))
         for node in cluster.nodes.values():
-            words = Path(f"/proc/{node.pid}/cmdline").read_bytes().split(b"\0")
+            words = command_lines()[node.pid]
             assert os.fsencode(node.data) in words, "a node's command line names its directory"
         cluster.up.kill()
         cluster.up.wait()

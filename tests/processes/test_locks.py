@@ -10,7 +10,9 @@ import sys
 import pytest
 
 import shardkv
-from shardkv.cli.supervisor import descendants, processes
+from labrpc.system.processes import running_processes
+from shardkv.cli.supervisor import descendants
+from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
 from tests.support.seeds import some
 
@@ -49,7 +51,7 @@ def test_paused_script_cannot_write_after_losing_its_lock(cluster: Cluster) -> N
         env=environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints)), cwd=directory,
     ) as first:  # fmt: skip
         assert first.stdout is not None and first.stdout.readline() == "begun\n"
-        (guard,) = [pid for pid, parent, _ in processes() if parent == first.pid]
+        (guard,) = [pid for pid, parent, _ in running_processes() if parent == first.pid]
         # The script's supervisor, and the process that renews the lock.
         for pid in (guard, first.pid):
             os.kill(pid, signal.SIGSTOP)
@@ -171,6 +173,7 @@ exec timeout 600 sleep 607
     some([signal.SIGKILL, None, signal.SIGTERM, signal.SIGHUP, signal.SIGINT], quick=2),
     ids=lambda end: "lost" if end is None else end.name,
 )
+@needs_linux("/proc")
 def test_all_descendants_exit_before_the_next_holder_runs(
     cluster: Cluster, end: signal.Signals | None
 ) -> None:

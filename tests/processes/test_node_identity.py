@@ -14,9 +14,14 @@ import pytest
 
 from shardkv.settings.tls import TlsFiles
 from tests.support.certs import Authority, variables
+from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT, environment, free_base_port, run_program, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(280)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(280),
+    needs_linux("several loopback addresses"),
+]
 
 
 class Hosts:

@@ -7,6 +7,7 @@ import pytest
 
 from shardkv.cluster.backup.history.targets import LocalTarget
 from tests.support.long_series import write_long_series
+from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, environment, run_program
 
 pytestmark = pytest.mark.release
@@ -25,6 +26,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("file_bytes", [10, 70, 20_000])
 @pytest.mark.parametrize("command", ["extract", "verify", "restore"])
+@needs_linux("prlimit")
 def test_a_full_disk_is_named_and_cleaned_up(command, file_bytes, backups, tmp_path) -> None:
     words = {
         "extract": ["backup", "extract", backups / "history", tmp_path / "new", AT],

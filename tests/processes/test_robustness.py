@@ -11,11 +11,13 @@ from tests.robustness.checker import Checker
 from tests.robustness.generator import generate
 from tests.robustness.real import REAL_FEATURES, RealDeployment
 from tests.robustness.runner import Runner
+from tests.support.platforms import require_linux
 from tests.support.processes import Cluster, running
 
 
 def local_ports(pid: int) -> set[int]:
     """Return the local ports of a process's TCP sockets, whether they listen or are connected."""
+    require_linux("/proc")
     sockets = set()
     for file in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):

@@ -13,11 +13,16 @@ from labrpc.limits import MIB
 from labrpc.transport import Address
 from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
 from tests.support.certs import Authority, variables
+from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, environment, listens, run, wait_for
 from tests.support.proxy import Link
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(120),
+    needs_linux("several loopback addresses"),
+]
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["built-in", "grpcio"])

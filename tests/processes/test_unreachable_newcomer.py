@@ -9,10 +9,15 @@ import pytest
 from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from tests.support.auth_setup import as_ops, protect
 from tests.support.certs import Authority, variables
+from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, Node, running, wait_for
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(400),
+    needs_linux("several loopback addresses"),
+]
 
 SECONDS_MAX = 120.0
 LISTEN = {"SHARDKV_LISTEN_HOST": "127.0.0.1"}

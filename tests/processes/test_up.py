@@ -12,7 +12,14 @@ import pytest
 from google.protobuf.message import Message
 
 from labrpc.grpc import kv_pb2 as kv
-from tests.support.processes import Cluster, ProgramResult, free_base_port, run_program, wait_for
+from tests.support.processes import (
+    Cluster,
+    ProgramResult,
+    command_lines,
+    free_base_port,
+    run_program,
+    wait_for,
+)
 from tests.support.terminal import Terminal
 
 
@@ -50,7 +57,7 @@ def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     assert cluster.up_stderr().startswith("starting 3 nodes in ./data ...\n")
     assert list(cluster.nodes) == ["n1", "n2", "n3"]
     for node in cluster.nodes.values():
-        command = Path(f"/proc/{node.pid}/cmdline").read_bytes().split(b"\0")
+        command = command_lines()[node.pid]
         assert os.fsencode(node.data) in command
 
     _every_operation(cluster)

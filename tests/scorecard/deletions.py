@@ -163,7 +163,7 @@ _ROWS = (
         "N27", "a node is created in a directory that contains other files",
         "shardkv/datadir/test_node_directory.py::test_create_rejects_non_empty_directory",
         Edit("shardkv.datadir.node_directory",
-             "if file_checks.entries(directory):", "if False:"),
+             "entry.name not in ignored", "False"),
     ),
     (
         "N28", "the temporary directory of a new node has a name that others may use",

@@ -1,17 +1,21 @@
 """Lists the open file descriptors of the test process."""
 
 import os
+import stat
 from contextlib import suppress
 
+from labrpc.system import descriptors
 
-def open_descriptors() -> set[tuple[str, str]]:
-    """Return the number and target of each open descriptor.
+
+def open_descriptors() -> set[tuple[int, str, int]]:
+    """Return the number, mode and inode of each open descriptor.
 
     Compare these sets rather than counts, because the garbage collector or another thread may close
     a descriptor of an earlier test at any time.
     """
     found = set()
-    for number in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):  # It was closed after the listing.
-            found.add((number, os.readlink(f"/proc/self/fd/{number}")))
+    for number in descriptors.open_descriptors():
+        with suppress(OSError):  # It was closed after the listing.
+            status = os.fstat(number)
+            found.add((number, stat.filemode(status.st_mode), status.st_ino))
     return found

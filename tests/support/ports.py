@@ -19,6 +19,8 @@ from typing import IO, Final
 BLOCK: Final = 100
 BLOCKS: Final = range(10_000, 32_000, BLOCK)
 OUTGOING: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+IANA_OUTGOING: Final = 49152
+"""The first ephemeral port on macOS."""
 
 _ours: dict[int, IO[bytes]] = {}
 """This process's blocks, oldest first, each with the file whose lock reserves it."""
@@ -27,7 +29,7 @@ _ours: dict[int, IO[bytes]] = {}
 def free_base_port(nodes: int, step: int = 10) -> int:
     """Return the first port for `nodes` nodes, which are `step` ports apart and use three each."""
     assert nodes * step <= BLOCK, "a block is too small for this many nodes"
-    first_outgoing = int(OUTGOING.read_text().split()[0])
+    first_outgoing = int(OUTGOING.read_text().split()[0]) if OUTGOING.exists() else IANA_OUTGOING
     blocks = [base for base in BLOCKS if base + BLOCK <= first_outgoing]
     SystemRandom().shuffle(blocks)
     fresh = (base for base in blocks if base not in _ours and _take(base))

@@ -23,9 +23,11 @@ from typing import Any, TypeVar
 from ruamel.yaml import YAML
 
 from labrpc.grpc.transport import GrpcTransport
+from labrpc.system.processes import running_processes
 from shardkv.client.credentials import read_token_file
 from shardkv.cluster.admin.operator import Operator
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
+from tests.support.platforms import IS_LINUX, require_linux
 from tests.support.ports import free_base_port
 from tests.support.timeouts import PollingTimeout, Stopwatch, WaitTimeout
 
@@ -72,6 +74,8 @@ def is_running(pid: int) -> bool:
     A process looks like a zombie once its first thread exits, but holds its ports and locks until
     its last thread does.
     """
+    if not IS_LINUX:
+        return any(each == pid for each, _, _ in running_processes())
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -82,6 +86,7 @@ def is_running(pid: int) -> bool:
 
 def connections_of(pid: int) -> list[tuple[str, str]]:
     """Return the local and remote address of each open TCP connection of a process."""
+    require_linux("/proc")
     sockets = set()
     for file in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # it was closed just now
@@ -98,15 +103,24 @@ def connections_of(pid: int) -> list[tuple[str, str]]:
 def processes_naming(directory: Path) -> list[int]:
     """Return every process whose command line refers to something in the directory."""
     name = os.fsencode(directory)
-    found = []
+    return [
+        pid
+        for pid, words in command_lines().items()
+        if pid != os.getpid()
+        and any(word == name or word.startswith(name + b"/") for word in words)
+    ]
+
+
+def command_lines() -> dict[int, list[bytes]]:
+    """Return the arguments of every process. Without `/proc`, they are split at spaces."""
+    if not IS_LINUX:
+        listing = subprocess.check_output(["ps", "-Aww", "-o", "pid=", "-o", "command="])
+        return {int(pid): words for pid, *words in map(bytes.split, listing.splitlines())}
+    found = {}
     for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != os.getpid():
-            try:
-                words = (entry / "cmdline").read_bytes().split(b"\0")
-            except OSError:
-                continue  # it has just exited
-            if any(word == name or word.startswith(name + b"/") for word in words):
-                found.append(int(entry.name))
+        if entry.name.isdigit():
+            with suppress(OSError):  # it has just exited
+                found[int(entry.name)] = (entry / "cmdline").read_bytes().split(b"\0")
     return found
 
 

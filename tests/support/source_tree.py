@@ -14,7 +14,10 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
     "simulator": frozenset({"raft", "labrpc", "shardctrler", "shardkv"}),
     "labs": frozenset({"raft", "labrpc", "shardctrler", "shardkv", "simulator"}),
 }
-"""The packages that each package may import. `raft` and `labrpc` are independent of each other."""
+"""The packages that each package may import. 
+
+`raft` and `labrpc` are independent, except that `raft/disk/` uses `labrpc/system/`.
+"""
 
 LAYERS: Final = (
     ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules

@@ -19,8 +19,6 @@ Invariants:
 """
 
 import asyncio
-import os
-import select
 import socket
 import ssl
 import weakref
@@ -40,6 +38,8 @@ from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.keepalive import enable_keepalive
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUESTS, large_head
 from labrpc.limits import MESSAGE_BYTES_MAX
+from labrpc.system.sockets import READABLE, WRITABLE, new_poll
+from labrpc.system.support import register_at_fork
 
 RECHECK_SECONDS: Final = 0.001
 """Idle time after which a connection is checked before a request is sent on it.
@@ -90,8 +90,8 @@ class BlockingConnection:
         self.used_at = monotonic()
         self._socket = connected
         weakref.finalize(self, connected.close).atexit = False  # exit handlers may make calls
-        self._poll = select.poll()
-        self._poll.register(connected, select.POLLIN)
+        self._poll = new_poll()
+        self._poll.register(connected.fileno(), READABLE)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._request_id = 2  # the ID of the latest request; IDs alternate between 1 and 2
@@ -173,10 +173,10 @@ class BlockingConnection:
             if sent == len(data):
                 return
             data = memoryview(data)[sent:]
-            self._poll.register(self._socket, select.POLLOUT)
+            self._poll.register(self._socket.fileno(), WRITABLE)
             if not self._keep_waiting(deadline):
                 raise ConnectionBroken
-            self._poll.register(self._socket, select.POLLIN)
+            self._poll.register(self._socket.fileno(), READABLE)
 
     def _read_message(self, data: bytes, deadline: float) -> bytes:
         """Read the rest of a message that starts with `data`, and return it without its length."""
@@ -344,4 +344,4 @@ def _close_all_after_fork() -> None:
         connection.close_after_fork()
 
 
-os.register_at_fork(after_in_child=_close_all_after_fork)
+register_at_fork(after_in_child=_close_all_after_fork)

@@ -15,13 +15,13 @@ acknowledges data itself, which hides a dead machine behind it.
 
 import asyncio
 import socket
-import sys
 from collections.abc import Awaitable, Callable
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from labrpc.grpc.accepted_sockets import borrow_socket
 from labrpc.grpc.addresses import UNIX
+from labrpc.system.sockets import tcp_info, unix_family
 from labrpc.transport import Address
 
 REJECTIONS: Final = 2
@@ -89,10 +89,8 @@ async def is_unreachable(
 
 def _tcp_state(descriptor: int) -> _TcpState:
     """Return a connection's state. Systems other than Linux 5.4 and later report only zeros."""
-    info = b""
-    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):  # the BSDs use another layout
-        with borrow_socket(descriptor) as connection:
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    with borrow_socket(descriptor) as connection:
+        info = tcp_info(connection, _TCP_INFO.size)
     return _TcpState(*_TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0")))
 
 
@@ -124,7 +122,7 @@ async def is_down(address: Address, is_connected: Callable[[], bool]) -> bool:
 async def _is_refusing(address: Address) -> bool:
     """Return whether every socket address of the peer rejects a connection."""
     if address.startswith(UNIX):
-        return await _is_socket_refusing(socket.AF_UNIX, address.removeprefix(UNIX))
+        return await _is_socket_refusing(unix_family(), address.removeprefix(UNIX))
     host, _, port = address.rpartition(":")
     found = await asyncio.get_running_loop().getaddrinfo(
         host.removeprefix("[").removesuffix("]"), port, type=socket.SOCK_STREAM

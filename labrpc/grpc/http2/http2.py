@@ -7,7 +7,6 @@ HTTP/2; `http2_frames.py` has the wire format.
 
 import asyncio
 import math
-import os
 import socket
 import ssl
 from collections import deque
@@ -30,6 +29,7 @@ from labrpc.limits import (
     RECONNECT_CONNECT_MILLISECONDS,
     STREAM_RATE_MIN,
 )
+from labrpc.system.sockets import error_text
 
 WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
 """How long after the start of a connection attempt new streams wait for it.
@@ -538,5 +538,5 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, socket.gaierror):
         return f"DNS resolution failed: {error.strerror}"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
-        return f"to remote host: {os.strerror(error.errno)}"
+        return f"to remote host: {error_text(error)}"
     return str(error) or type(error).__name__

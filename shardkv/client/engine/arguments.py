@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from shardkv.client.engine.operation import Pending
-from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession, bind_session
 from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable, format_seconds
 from shardkv.limits import (
     INTEGER_MAX,
@@ -135,7 +135,7 @@ def check_session(session: object, cluster: bytes) -> ReadSession | None:
     if session is None:
         return None
     if isinstance(session, ReadSession):
-        if session.cluster != cluster:
+        if session.cluster != cluster and not bind_session(session, cluster):
             raise InvalidArgument(
                 "this session belongs to another cluster; create a new one with session()"
             )

@@ -41,6 +41,14 @@ class Controller(Protocol):
         ...
 
 
+class ConnectFailed(ShardCtrlerError):
+    """A lazy client could not connect, so it has not asked the controller."""
+
+    def __init__(self, reason: ShardKVError) -> None:
+        super().__init__(str(reason))
+        self.reason = reason
+
+
 class Subscriber(NamedTuple):
     """A request engine that routes by a `ClusterView`."""
 
@@ -162,6 +170,8 @@ class ClusterView:
 
     def _permanent_error(self, error: ShardCtrlerError) -> ShardKVError | None:
         """Return the error to raise if retrying cannot help, and None otherwise."""
+        if isinstance(error, ConnectFailed):
+            return None if isinstance(error.reason, Unavailable) else error.reason
         if isinstance(error, Rejected):
             return IncompatibleCluster(str(error))
         # A client that has a view learns about missing permissions from the groups.

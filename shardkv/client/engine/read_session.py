@@ -18,6 +18,8 @@ from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
 """Large enough for a causal token for every shard that a cluster can have."""
+UNKNOWN_CLUSTER: Final = b"unknown"
+"""Stands for the cluster ID until a lazy client has connected."""
 
 _FORMAT: Final = 1
 _DIGEST_BYTES: Final = 8
@@ -39,7 +41,7 @@ class ReadSession:
     process.
     """
 
-    __slots__ = ("_positions", "cluster")
+    __slots__ = ("__weakref__", "_positions", "cluster")
 
     def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
         """Create a session, or resume the one that `token` describes.
@@ -51,8 +53,9 @@ class ReadSession:
         Raises:
             InvalidArgument: The token is invalid or belongs to another cluster.
         """
-        self.cluster = cluster
-        positions = {} if token is None else _decode(token, cluster)
+        self.cluster, positions = (cluster, {}) if token is None else _decode(token)
+        if not bind_session(self, cluster):
+            raise InvalidArgument("this session token belongs to another cluster")
         # A shard's position is the last element of a sorted list. Threads insert into it
         # atomically, so the position never decreases, and no lock is needed on which a signal
         # handler could deadlock.
@@ -88,18 +91,25 @@ class ReadSession:
         return self.token
 
 
-def _decode(token: str, cluster: bytes) -> dict[ShardId, ShardPosition]:
+def bind_session(session: ReadSession, cluster: bytes) -> bool:
+    """Assign a session to a cluster if it has none yet. Return whether it can be used there."""
+    if session.cluster == UNKNOWN_CLUSTER:
+        session.cluster = cluster
+    return cluster in (session.cluster, UNKNOWN_CLUSTER)
+
+
+def _decode(token: str) -> tuple[bytes, dict[ShardId, ShardPosition]]:
     fields = unseal_token(token, "session token")
     if len(fields) != 3 or fields[0] != _FORMAT or type(fields[2]) is not list:
         raise InvalidArgument("this session token has an unsupported format version")
-    if fields[1] != cluster:
+    if type(fields[1]) is not bytes:
         raise InvalidArgument("this session token belongs to another cluster")
     positions: dict[ShardId, ShardPosition] = {}
     for row in fields[2]:
         if not _is_position(row):
             raise InvalidArgument("this session token has an unsupported format version")
         positions[ShardId(row[0])] = ShardPosition(row[1], row[2])
-    return positions
+    return fields[1], positions
 
 
 def _is_position(row: Any) -> bool:

@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import IO, Final
 
 from labrpc.grpc.addresses import check_bindable_blocking
+from labrpc.system.durability import sync_directory
+from labrpc.system.processes import describe_lock_holder
 from labrpc.transport import Address
 from raft.core.membership import VOTERS_MAX
-from raft.disk.process import describe_lock_holder
 from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
 from shardkv import limits
@@ -203,7 +204,7 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
             plan.data / name, name, place, requested, secret, plan.hinted_handoff_prefixes
         )
     unfinished.rename(existing)
-    cluster_file.sync_directory(plan.data)
+    sync_directory(plan.data)
     return requested
 
 

@@ -25,6 +25,7 @@ from pathlib import Path
 from struct import Struct
 from typing import IO, Final
 
+from labrpc.system.durability import sync_directory, sync_file
 from raft import file_checks
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
@@ -32,7 +33,6 @@ from shardkv.cluster.backup import manifest as manifests
 from shardkv.cluster.backup.create import BackupFailed, ConsistentCut, GroupCut
 from shardkv.cluster.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.cluster.backup.rows import BackupDamaged, GroupSummary, RowReader, check_cut
-from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.backup_settings import BackupSettings
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
@@ -139,7 +139,7 @@ class BackupWriter:
         """Flush and fsync a group's file."""
         file = self._files[gid]
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
     def _write(self, gid: GroupId, data: bytes) -> None:
         self._files[gid].write(data)
@@ -184,7 +184,7 @@ class BackupWriter:
         with (self._staging / manifests.NAME).open("wb") as file:
             file.write(manifests.encode(manifest))
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         sync_directory(self._staging)
         check_target(self._directory)
         self._staging.rename(self._directory)  # This fails if the target is not empty.

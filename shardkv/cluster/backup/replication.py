@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from labrpc.system.durability import sync_directory
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
@@ -22,7 +23,7 @@ from shardctrler.replication_factor import ReplicationFactors
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import groups_of
-from shardkv.datadir.cluster_file import replace_file, sync_directory
+from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.settings.table import ConfigError
 

@@ -34,6 +34,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from labrpc.system.durability import sync_directory
 from raft import file_checks
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
@@ -171,7 +172,7 @@ def restore_to(
         check_target(data)
         (staging / RESTORE_LOCK).unlink()
         staging.rename(data)
-        cluster_file.sync_directory(data.parent)
+        sync_directory(data.parent)
     except BaseException as error:
         shutil.rmtree(staging, ignore_errors=True)
         if isinstance(error, StorageFailed | DataUnusable):

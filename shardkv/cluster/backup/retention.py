@@ -25,13 +25,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from labrpc.system.durability import sync_directory
 from raft import file_checks
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup import manifest as manifests
 from shardkv.cluster.backup.history.segments import SERIES_NAME
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.rows import BackupDamaged
-from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 

@@ -15,11 +15,11 @@ matters whether other nodes share the quota:
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from time import process_time, thread_time
 from typing import Final, NamedTuple
 
-from shardkv.cluster.healing.cpu_quotas import CpuQuotas, QuotaUsage
+from labrpc.system.cpu_quotas import CpuQuotas, QuotaUsage
+from labrpc.system.resources import scheduler_seconds
 from shardkv.cluster.healing.leader_placement import SATURATED
 from shardkv.protocol.admin import GroupUtilization, Utilization
 
@@ -29,8 +29,6 @@ SATURATION_SECONDS: Final = 0.2
 """How often `SaturationGauge` measures."""
 CORE_WAIT_MAX: Final = 0.05
 """The fraction of time that an event loop with a core of its own may spend waiting for it."""
-_SCHEDSTAT_FILE: Final = Path("/proc/thread-self/schedstat")
-_BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 _QUOTAS: Final = CpuQuotas()
 
 
@@ -157,16 +155,7 @@ def _thousandths(share: float) -> int:
 
 def current_thread_times() -> ThreadTimes:
     """Return the times of the calling thread."""
-    try:
-        computing, waiting, _ = _SCHEDSTAT_FILE.read_text().split()
-    except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
+    if (seconds := scheduler_seconds()) is None:
         return ThreadTimes(thread_time())
-    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9, _QUOTAS.read(), process_time())
-
-
-def machine_id() -> str:
-    """Return an ID shared by all processes and containers on this machine, or "" if unavailable."""
-    try:
-        return _BOOT_ID_FILE.read_text().strip()
-    except OSError:
-        return ""
+    computing, waiting = seconds
+    return ThreadTimes(computing, waiting, _QUOTAS.read(), process_time())

@@ -177,7 +177,7 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[int, int]]:
     def fsync(handle: int) -> None:
         real(handle)
         state = os.fstat(handle)
-        names = os.listdir(handle) if os.path.isdir(f"/proc/self/fd/{handle}") else None
+        names = os.listdir(handle) if os.path.isdir(handle) else None
         numbers = [int(name, 16) for name in names or () if len(name) == 16]
         found[state.st_ino] = state.st_size if names is None else max(numbers, default=0)
 

@@ -12,7 +12,10 @@ import pytest
 
 from raft.disk.large_values import DIRECTORY, REFERENCE_PREFIX, RecentValueFiles
 from raft.disk.leveldb import LevelDB, LevelDBOptions
+from tests.support.platforms import needs_linux
 from tests.support.seeds import some
+
+pytestmark = needs_linux("/proc")
 
 SHORT: Final = LevelDBOptions(large_bytes=100)
 ALL: Final = (b"", b"\xff")

@@ -34,6 +34,7 @@ from raft.disk.write_buffer import Batch
 from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.ports import DiskSnapshot, Reader, Write
 from tests.support.descriptors import open_descriptors
+from tests.support.platforms import needs_linux
 
 REPOSITORY = Path(__file__).parents[3]
 
@@ -278,6 +279,7 @@ def test_create_succeeds_after_interrupted_create(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@needs_linux("/proc/locks")
 def test_second_open_is_refused_and_keeps_the_lock(tmp_path: Path) -> None:
     """A second open in the owning process releases LevelDB's own lock (measured)."""
     other = (
@@ -774,7 +776,7 @@ asyncio.run(main())
 @pytest.mark.quick_cases(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("names", ["unnamed", "named"])
-@pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
+@needs_linux("thread priorities")
 def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str) -> None:
     """Our sync threads must keep their priority. From Python 3.14, the OS knows their names, and a
     thread that one of them starts inherits its name."""
@@ -807,7 +809,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
+@needs_linux("thread priorities")
 def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path: Path) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", UNFLUSHED, tmp_path],

@@ -24,6 +24,7 @@ from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
 from shardkv.version import __version__
+from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port, free_port
 
 ROOT = Path(__file__).parents[3]
@@ -447,6 +448,7 @@ def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
         ("help > /dev/full", 1, 1),
     ],
 )
+@needs_linux("/dev/full")
 def test_unwritable_output_does_not_change_the_exit_status(
     command: str, status: int, lines: int
 ) -> None:

@@ -23,6 +23,7 @@ from shardkv.errors import DiskFull
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KeyVersion
+from tests.support.platforms import needs_linux
 
 ODD = [
     b"\x00", b"\xff" * 10, b"..", b"/", b"a/../b", b"%2e%2e", b"a\nb", b"\r", b'"', b"\\u0000",
@@ -219,6 +220,7 @@ def test_an_export_that_fails_leaves_nothing_behind(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@needs_linux("/dev/full")
 def test_a_full_disk_leaves_nothing_behind(tmp_path: Path) -> None:
     writer = ExportWriter(tmp_path / "out", b"")
     with pytest.raises(OSError, match="No space left on device"), writer:
@@ -289,6 +291,7 @@ def test_symlink_at_the_export_file_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["/dev/full", "file", "/proc/nothing", "no/parent"])
+@needs_linux("/dev/full")
 def test_invalid_directory_path_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:

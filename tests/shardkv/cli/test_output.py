@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.cli.output import BROKEN_PIPE_STATUS
+from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.slow
 
@@ -48,6 +49,7 @@ def closed_pipe() -> Iterator[int]:
     os.close(writing)
 
 
+@needs_linux("/dev/full")
 def test_successful_write_exits_0_if_stdout_is_full() -> None:
     """Status 1 means that the write definitely failed, so a script would append a second time."""
     assert ended(DONE, *APPEND, to=FULL) == (
@@ -62,6 +64,7 @@ def test_successful_write_exits_0_if_stdout_is_a_closed_pipe(closed_pipe: int) -
     assert ended(DONE, *APPEND, to=closed_pipe) == (0, "")
 
 
+@needs_linux("/dev/full")
 def test_read_only_command_exits_141_on_a_closed_pipe(
     closed_pipe: int,
 ) -> None:
@@ -73,6 +76,7 @@ def test_read_only_command_exits_141_on_a_closed_pipe(
     )  # fmt: skip
 
 
+@needs_linux("/dev/full")
 def test_error_keeps_its_exit_status_if_stderr_is_full() -> None:
     done = subprocess.run(["sh", "-c", f'"$0" -m shardkv gett 2> {FULL}', sys.executable])
 

@@ -22,6 +22,7 @@ from shardkv.group.server.group import is_allowed_when_disk_full
 from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.types import SessionId
+from tests.support.platforms import needs_linux
 
 S0 = ShardId(0)
 GIB = 1024 * MIB
@@ -165,6 +166,7 @@ def test_release_ballast_returns_bytes_freed(tmp_path: Path) -> None:
     assert release_ballast(tmp_path) == 0, "the ballast is already gone"
 
 
+@needs_linux("posix_fallocate")
 def test_ballast_is_skipped_on_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(handle: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

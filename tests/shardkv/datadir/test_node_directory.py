@@ -23,6 +23,7 @@ from shardkv.process.checks import check_identity
 from shardkv.process.run import run
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
+from tests.support.platforms import needs_linux
 
 CLUSTER = bytes(range(16))
 
@@ -101,7 +102,7 @@ def test_create_times_out_waiting_for_another_creator(
 ) -> None:
     monkeypatch.setattr(node_directory, "CREATE_LOCK_SECONDS", 0.05)
     with (
-        node_directory._lock_parent(tmp_path),
+        node_directory.creation_lock(tmp_path),
         pytest.raises(DataInUse, match="another process that is creating a node"),
     ):
         node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
@@ -148,6 +149,7 @@ def test_shard_count_mismatch_is_rejected(
         run(made, flags={"shards": "4"})
 
 
+@needs_linux("/proc/locks")
 def test_node_directory_lock_is_exclusive(made: Path) -> None:
     lock = NodeLock(made)
     with pytest.raises(

@@ -22,6 +22,7 @@ from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.http import World, series, with_world
 from tests.support.node_reports import node
+from tests.support.platforms import needs_linux
 
 ROOT = Path(__file__).parents[3]
 NAME = re.compile(r"\b((?:shardkv|process)_[a-z0-9_]+)\b(?:\{([^}]*)\})?")
@@ -90,6 +91,7 @@ def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
+@needs_linux("the process metrics")
 def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     found = used(tmp_path)
 
@@ -147,6 +149,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield rule["alert"], rule["expr"]
 
 
+@needs_linux("the process metrics")
 def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
     """This covers every metric, and every label that is used for selection or grouping."""
     found = used(tmp_path)

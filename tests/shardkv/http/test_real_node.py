@@ -20,6 +20,7 @@ from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from tests.support.http import series
+from tests.support.platforms import needs_linux
 from tests.support.processes import Cluster, run_program, running, wait_for
 
 WALKS = 30
@@ -264,6 +265,7 @@ def _read_until(stream: http.client.HTTPResponse, text: str) -> None:
 
 
 @pytest.mark.release
+@needs_linux("/proc")
 def test_http_can_be_switched_off_and_its_port_must_be_free(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -8,7 +8,6 @@ import ctypes
 import re
 import socket
 import struct
-import sys
 import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
@@ -23,6 +22,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _ServerState
+from tests.support.platforms import needs_linux
 from tests.support.steady_loop import run_steadily
 
 SECONDS = 5.0
@@ -541,7 +541,8 @@ def vanish(client: socket.socket) -> None:
     client.setsockopt(socket.SOL_SOCKET, attach_filter, program)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what is unacknowledged")
+@needs_linux("TCP_INFO")
+@needs_linux("TCP_INFO")
 def test_stream_ends_when_the_client_host_stops_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 import shardkv
+from labrpc.system.descriptors import descriptors_of
 from shardkv import aio
 from shardkv.client import loop_thread
 from shardkv.client.clerk import Clerk
@@ -27,7 +28,6 @@ from shardkv.limits import SHARDS_MAX
 from shardkv.node import embedded
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from tests.support.descriptors import open_descriptors
 
 
 def test_writes_persist_after_reopen(tmp_path: Path) -> None:
@@ -69,8 +69,8 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     """Leaking two descriptors per store would exhaust the limit after about 500 stores, for example
     in an application's test suite."""
 
-    def opened() -> list[str]:
-        return [file for _, file in open_descriptors() if file.startswith(str(tmp_path))]
+    def opened() -> list[Path]:
+        return [file for file in (tmp_path, *tmp_path.rglob("*")) if descriptors_of(file)]
 
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("a", "1")

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final, Protocol
 
+from labrpc.system.durability import sync_directory, sync_file
 from raft import file_checks
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.manifest import NAME as MANIFEST
-from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 
@@ -132,7 +132,7 @@ class _LocalFile:
 
     def commit(self) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._partial.rename(self._path)
         sync_directory(self._path.parent)
 

@@ -12,6 +12,7 @@ from shardkv.cluster.backup.files import BackupWriter
 from shardkv.cluster.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.cluster.backup.restore import RestoreOptions, _plan_cluster
 from tests.support.embedded_backups import EMPTY_CUT
+from tests.support.platforms import needs_linux
 
 GID = GroupId(0)
 ROWS = b"rows"
@@ -66,6 +67,7 @@ def test_backup_follows_symlinked_destination(tmp_path: Path) -> None:
     assert (tmp_path / "link").is_symlink()
 
 
+@needs_linux("/dev/full")
 def test_abandoned_backup_on_full_disk_leaves_no_files(tmp_path: Path) -> None:
     """Closing a file fails because its buffered data does not fit, but the cleanup must
     continue."""

@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from shardkv.cluster.healing.cpu_quotas import QuotaUsage
+from labrpc.system.cpu_quotas import QuotaUsage
+from labrpc.system.resources import machine_id
 from shardkv.cluster.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.cluster.healing.load_meter import (
     WINDOW_SECONDS,
@@ -12,7 +13,6 @@ from shardkv.cluster.healing.load_meter import (
     SaturationGauge,
     ThreadTimes,
     current_thread_times,
-    machine_id,
 )
 from shardkv.protocol.admin import GroupUtilization, Utilization
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cluster.healing.cpu_quotas import CpuQuotas, QuotaUsage
+from labrpc.system.cpu_quotas import CpuQuotas, QuotaUsage
+from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has cgroups")
+pytestmark = needs_linux("cgroups")
 
 V1 = {
     "cpu.cfs_quota_us": "50000\n",
@@ -24,7 +25,7 @@ LOCAL = {"cpu.stat.local": "throttled_usec 1000000\n"}
 OTHER_NODE = """
 import sys
 from pathlib import Path
-from shardkv.cluster.healing.cpu_quotas import CpuQuotas
+from labrpc.system.cpu_quotas import CpuQuotas
 quotas = CpuQuotas(Path(sys.argv[1]), Path(sys.argv[2]))
 print(quotas.read().shared_throttled, flush=True)
 sys.stdin.read()

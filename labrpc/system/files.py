@@ -1,23 +1,19 @@
-"""Operating system calls that some systems or builds of Python lack, each with a fallback.
-
-Python only has a call if the C library that it was built against had it, so conda's builds lack
-`os.memfd_create` even on a current Linux. A sandbox or an old kernel may also reject a call that
-Python has. `tests/test_portability.py` rejects unguarded uses of such calls elsewhere.
-"""
+"""Private files, ownership and disk space."""
 
 import errno
 import os
-import select
+import stat
+import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
+from labrpc.system.support import IS_CLIENT_ONLY, UNSUPPORTED_ERRORS
+
 _DESCRIPTORS: Final = Path("/proc/self/fd")
 _SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - only for files without a name
-_UNSUPPORTED: Final = frozenset({errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL})
 _ZEROS_BYTES: Final = 1024 * 1024
 
 
@@ -43,7 +39,7 @@ def private_file(data: bytes) -> Iterator[str]:
 
 def _memory_file() -> IO[bytes] | None:
     """Return an unnamed file in memory that can be reopened by path, or None if there is none."""
-    if not _DESCRIPTORS.is_dir():
+    if IS_CLIENT_ONLY or not _DESCRIPTORS.is_dir():
         return None
     if hasattr(os, "memfd_create"):
         with suppress(OSError):
@@ -63,52 +59,53 @@ def allocate(descriptor: int, size: int) -> None:
         try:
             os.posix_fallocate(descriptor, 0, size)
         except OSError as error:
-            if error.errno not in _UNSUPPORTED:
+            if error.errno not in UNSUPPORTED_ERRORS:
                 raise
         else:
             return
-    end = os.fstat(descriptor).st_size
-    while end < size:
-        end += os.pwrite(descriptor, bytes(min(size - end, _ZEROS_BYTES)), end)
+    position = os.lseek(descriptor, 0, os.SEEK_CUR)  # Windows has no `pwrite`.
+    try:
+        end = os.lseek(descriptor, 0, os.SEEK_END)
+        while end < size:
+            end += os.write(descriptor, bytes(min(size - end, _ZEROS_BYTES)))
+    finally:
+        os.lseek(descriptor, position, os.SEEK_SET)
 
 
-def remove_acl(path: Path) -> None:
+def _remove_acl(path: Path) -> None:
     """Remove a file's POSIX access control list, if it has one."""
     if hasattr(os, "removexattr"):
         try:
             os.removexattr(path, "system.posix_acl_access")
         except OSError as error:
-            if error.errno not in {*_UNSUPPORTED, errno.ENODATA}:
+            if error.errno not in {*UNSUPPORTED_ERRORS, errno.ENODATA}:
                 raise
 
 
-def wait_writable(descriptor: int, seconds: float) -> bool:
-    """Wait at most `seconds` for a descriptor to accept data; return whether it does."""
-    if hasattr(select, "poll"):  # eventlet removes it; `select` only accepts low descriptors
-        poll = select.poll()
-        poll.register(descriptor, select.POLLOUT)
-        return bool(poll.poll(seconds * 1000))
-    return bool(select.select([], [descriptor], [], seconds)[1])
-
-
-def yield_cpu() -> None:
-    """Let other threads and processes run."""
-    if hasattr(os, "sched_yield"):
-        os.sched_yield()
-    else:
-        time.sleep(0)
-
-
-def process_descriptor(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when a process exits, or None if unsupported.
+def copy_owner(old: os.stat_result, path: Path) -> None:
+    """Give a new file the owner and group of an old one, and remove an ACL that it has inherited.
 
     Raises:
-        ProcessLookupError: The process does not exist.
+        OSError: That is not permitted. Python cannot copy the ACL that governs a file on Windows,
+            so this is always raised there.
     """
-    if hasattr(os, "pidfd_open"):
-        try:
-            return os.pidfd_open(pid)
-        except OSError as error:
-            if error.errno not in {*_UNSUPPORTED, errno.EPERM, errno.ENODEV}:
-                raise
-    return None
+    if sys.platform == "win32":
+        raise OSError(errno.ENOTSUP, "cannot copy a file's access control list")
+    else:  # noqa: RET506 - mypy skips only the branches of a platform check
+        new = path.stat()
+        if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+            os.chown(path, old.st_uid, old.st_gid)
+        _remove_acl(path)
+
+
+def permission_bits(path: Path) -> int | None:
+    """Return a file's mode, or None on Windows, where it says nothing about other users' access."""
+    return None if sys.platform == "win32" else stat.S_IMODE(path.stat().st_mode)
+
+
+def describe_user() -> str:
+    """Return how a message about file permissions refers to this process's user."""
+    description = "the current user"
+    if sys.platform != "win32":
+        description += f" (UID {os.geteuid()})"
+    return description
