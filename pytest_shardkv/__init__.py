@@ -1,7 +1,8 @@
 """The pytest plugin, with the `shardkv_store`, `shardkv_cluster` and `shardkv_sim` fixtures.
 
 pytest imports this module in every test run of an environment that has shardkv installed. It is
-therefore outside the `shardkv` package, and imports that package only when a fixture is used.
+therefore outside the `shardkv` package, and imports that package only when a fixture is used. It
+must also work on Windows, where only the client is supported.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from traceback import walk_stack
+from types import FrameType
 from typing import TYPE_CHECKING
 
 import pytest
@@ -52,11 +54,26 @@ def is_preparing_tests() -> bool:
         if package != "shardkv" and not frame.f_code.co_filename.startswith(
             (*libraries, "<frozen")
         ):
-            handlers = vars(dis.Bytecode(frame.f_code))["exception_entries"]
-            if any(entry.start <= frame.f_lasti < entry.end for entry in handlers):
+            if _is_in_try_or_with(frame):
                 return False
             is_import = is_import or frame.f_code.co_name == "<module>"
     return is_import
+
+
+def _is_in_try_or_with(frame: FrameType) -> bool:
+    """Follow the handlers that an exception would reach, and look for one of such a statement.
+
+    The compiler adds handlers of its own to comprehensions and generators. Only those of `try` and
+    `with` begin with `PUSH_EXC_INFO`.
+    """
+    entries = vars(dis.Bytecode(frame.f_code))["exception_entries"]
+    offset = frame.f_lasti
+    while entry := next((one for one in entries if one.start <= offset < one.end), None):
+        entries.remove(entry)
+        offset = entry.target
+        if dis.opname[frame.f_code.co_code[offset]] == "PUSH_EXC_INFO":
+            return True
+    return False
 
 
 def _set_preparing(is_preparing: bool) -> None:
@@ -70,7 +87,22 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    _set_preparing("shardkv_sim" in getattr(item, "fixturenames", ()))
+    is_simulated = "shardkv_sim" in getattr(item, "fixturenames", ())
+    _set_preparing(is_simulated)
+    if is_simulated and isinstance(item, pytest.Function):
+        _start_simulation_first(item)
+
+
+def _start_simulation_first(item: pytest.Function) -> None:
+    """Move `shardkv_sim` before the other function-scoped fixtures, which might call a cluster."""
+
+    def position(name: str) -> int:
+        definitions = item._fixtureinfo.name2fixturedefs.get(name)
+        if definitions and definitions[-1].scope != "function":
+            return 0
+        return 1 if name == "shardkv_sim" else 2
+
+    item.fixturenames.sort(key=position)
 
 
 def pytest_runtest_logreport() -> None:
@@ -136,13 +168,6 @@ def shardkv_cluster(
     with LocalCluster(tmp_path_factory.mktemp("shardkv")) as cluster:
         _use_endpoints(monkeypatch, cluster.endpoints)
         yield cluster
-
-
-@pytest.fixture(autouse=True)
-def _shardkv_sim_first(request: pytest.FixtureRequest) -> None:
-    """Start a simulation before the test's other fixtures, which might call a real cluster."""
-    if "shardkv_sim" in request.fixturenames:
-        request.getfixturevalue("shardkv_sim")
 
 
 @pytest.fixture

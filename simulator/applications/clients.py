@@ -178,14 +178,14 @@ class Guard:
 
     def connection(self, store: sync.Store) -> Connection:
         if (process := find_process()) is None:
-            self._refuse()
+            self.refuse()
         if store._running.is_closed:  # It was closed before the test.
             raise Closed()
         return _connection(process, store)
 
     def check_call(self, *, is_client: bool) -> None:
         if is_client or self.has_started:
-            self._refuse()
+            self.refuse()
 
     def check_loop(self, loop: asyncio.AbstractEventLoop, transport: object) -> None:
         # A blocking client's loop runs only what `check_call` has allowed, such as renewals.
@@ -193,11 +193,15 @@ class Guard:
         if not is_checked and not isinstance(loop, VirtualLoop | ThreadLoop):
             self.check_call(is_client=type(transport).__name__ == "GrpcTransport")
 
-    def _refuse(self) -> NoReturn:
+    def refuse(self, what: str = "a real store") -> NoReturn:
+        """Raise the error that suits the caller: a process, a fixture or an older thread."""
         if (process := find_process()) is not None:
-            process.escape("a real store", REAL_STORE_ADVICE)
+            process.escape(what, REAL_STORE_ADVICE)
         if (thread := threading.current_thread()) is threading.main_thread():
-            current_process()  # It raises the error for a fixture.
+            raise Closed(
+                f"{what} is not allowed in a simulated test. Call the store in the test function "
+                "and its processes, not in fixtures, because every seed starts with an empty store"
+            )
         self.error = NotSimulated(
             f"the call of the thread {thread.name!r} cannot be simulated, because it was started "
             "before the test; start the thread inside the test"

@@ -29,6 +29,7 @@ def _unix_time(process: Process) -> float:
 
 
 def _clock_gettime(process: Process, clock: int) -> float:
+    _REAL["clock_gettime"](clock)  # It validates the argument.
     name = next((name for name, one in _REAL.items() if "CLOCK_" in name and one == clock), "")
     if "CPUTIME" in name:
         return _cpu_time(process)
@@ -40,7 +41,7 @@ def _in_nanoseconds(clock: Fake) -> Fake:
 
 
 def _with_default(name: str) -> Fake:
-    return lambda process, at=None: _REAL[name](_unix_time(process) if at is None else at)
+    return lambda process, at=None, /: _REAL[name](_unix_time(process) if at is None else at)
 
 
 def _now(process: Process, cls: type[datetime], tz: tzinfo | None = None) -> datetime:
@@ -61,8 +62,8 @@ FUNCTIONS: Final[dict[str, Fake]] = {
     **_CLOCKS,
     **{f"{name}_ns": _in_nanoseconds(clock) for name, clock in _CLOCKS.items()},
     **{name: _with_default(name) for name in ("gmtime", "localtime", "ctime")},
-    "asctime": lambda _, at=None: _REAL["asctime"](at or time.localtime()),
-    "strftime": lambda _, form, at=None: _REAL["strftime"](form, at or time.localtime()),
+    "asctime": lambda _, *at: _REAL["asctime"](*(at or [time.localtime()])),
+    "strftime": lambda _, form, /, *at: _REAL["strftime"](form, *(at or [time.localtime()])),
 }
 """The replacement for each function of `time` that reads a clock."""
 CLASS_METHODS: Final[list[tuple[type, str, Fake]]] = [

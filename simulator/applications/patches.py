@@ -9,10 +9,12 @@ import atexit
 import ctypes
 import gc
 import inspect
+import multiprocessing.connection
+import multiprocessing.pool
+import operator
 import os
 import queue
 import random
-import signal
 import socket
 import sqlite3
 import subprocess
@@ -21,7 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial, partialmethod
 from multiprocessing.process import BaseProcess
 from types import CellType, FunctionType, MethodType, ModuleType
@@ -29,21 +31,36 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from labrpc.sim.loop import VirtualLoop
-from shardkv import Closed, Lock, aio
+from shardkv import Lock, aio
 from shardkv.client import simulation_hooks
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.node import embedded
-from simulator.applications import calls, clocks, threads, waits
+from simulator.applications import (
+    calls,
+    clocks,
+    exit_guard,
+    pools,
+    real_workers,
+    signals,
+    threads,
+    waits,
+)
 from simulator.applications.clients import REAL_STORE_ADVICE, Guard, connected
 from simulator.applications.clocks import Fake
 from simulator.applications.processes import Process, find_process, on_thread
+from simulator.applications.socket_guard import SocketGuard
 from simulator.applications.threads import ThreadLoop
 
+HASH: Final = "_shardkv_sim_hash"
+"""The attribute that holds the hash of a thread or future, so that sets have a fixed order."""
 ESCAPES: Final = {
     ("a real socket", "replace that service with a Python object"): (
         (socket.socket, "connect"), (socket.socket, "connect_ex"), (socket.socket, "accept"),
         (socket, "getaddrinfo"), (ThreadLoop, "create_connection"), (ThreadLoop, "create_server"),
         (ThreadLoop, "create_unix_connection"), (ThreadLoop, "add_reader"),
+        (ThreadLoop, "add_writer"), (ThreadLoop, "sock_connect"), (ThreadLoop, "sock_accept"),
+        (ThreadLoop, "sock_recv"), (ThreadLoop, "sock_sendall"), (ThreadLoop, "create_unix_server"),
+        (ThreadLoop, "create_datagram_endpoint"),
     ),
     ("this kind of child process", "pass its function to shardkv_sim.run, or use subprocess.run"): (
         (ThreadLoop, "subprocess_exec"), (ThreadLoop, "subprocess_shell"), (os, "fork"),
@@ -60,10 +77,13 @@ ESCAPES: Final = {
 
 @contextmanager
 def patched() -> Iterator[None]:
+    exit_guard.install()
     with ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, {CHILD_VARIABLE: "1"}))
         for owner, name, replacement in _replacements():
             stack.enter_context(patch.object(owner, name, replacement))
+        acquire = waits.ConditionAcquire()
+        stack.enter_context(patch.object(threading.Condition, "acquire", acquire, create=True))
         # Like a builtin function, a bound method does not bind again as a class attribute.
         pairs = [(real, MethodType(_dispatch, (real, fake))) for real, fake in _functions()]
         stack.callback(_replace_references, {id(fake): real for real, fake in pairs})
@@ -76,7 +96,9 @@ def patched() -> Iterator[None]:
 
 
 def _replacements() -> Iterator[tuple[object, str, object]]:
-    yield simulation_hooks, "simulator", Guard()
+    guard = Guard()
+    yield simulation_hooks, "simulator", guard
+    yield from SocketGuard(guard.refuse).replacements()
     yield aio, "connected", lambda _, timeout, *__, **___: connected(timeout)
     for name in ("__enter__", "__exit__"):
         yield Lock, name, _simulated(getattr(Lock, name), partial(_own_lock, getattr(Lock, name)))
@@ -86,7 +108,7 @@ def _replacements() -> Iterator[tuple[object, str, object]]:
         yield owner, name, _simulated(getattr(owner, name), fake)
     for cls in (threading.Thread, Future):
         yield cls, "__init__", _simulated(cls.__init__, partial(_number, cls.__init__))
-        yield cls, "__hash__", lambda self: vars(self).get("_number") or object.__hash__(self)
+        yield cls, "__hash__", lambda self: vars(self).get(HASH) or object.__hash__(self)
     for (what, advice), places in ESCAPES.items():
         for owner, name in places:
             yield owner, name, _simulated(getattr(owner, name), partial(_escape, what, advice))
@@ -96,8 +118,11 @@ def _methods() -> Iterator[tuple[object, str, Fake]]:
     yield threading.Condition, "wait", waits.wait
     yield threading.Thread, "start", threads.start
     yield threading.Thread, "join", threads.join
-    yield ThreadPoolExecutor, "submit", threads.submit
-    yield ThreadPoolExecutor, "shutdown", threads.shutdown
+    yield queue.Queue, "put", real_workers.put
+    yield ThreadPoolExecutor, "__init__", pools.create
+    yield ThreadPoolExecutor, "submit", pools.submit
+    yield ThreadPoolExecutor, "shutdown", pools.shutdown
+    yield multiprocessing.pool, "wait", partial(waits.poll_pipes, multiprocessing.connection.wait)
     yield VirtualLoop, "run_in_executor", threads.run_inline
     yield asyncio, "as_completed", _as_completed
     # Each process and seed has its own loop, but they may share an `asyncio.Lock` or `Queue`.
@@ -108,8 +133,7 @@ def _methods() -> Iterator[tuple[object, str, Fake]]:
     )
     yield random.Random, "seed", partial(_seed, random.Random.seed)
     yield embedded, "open_store", partial(_open_store, embedded.open_store)
-    yield signal, "signal", lambda *_: signal.SIG_DFL  # No signal is delivered.
-    yield atexit, "register", partial(_at_exit, atexit.register)
+    yield atexit, "register", partial(exit_guard.register, atexit.register)
     for name in ("wait", "communicate"):
         yield subprocess.Popen, name, partial(_in_real_time, getattr(subprocess.Popen, name))
 
@@ -118,7 +142,9 @@ def _functions() -> Iterator[tuple[object, Fake]]:
     """Yield the functions that programs import by name, and their replacements."""
     yield from ((getattr(time, name), fake) for name, fake in clocks.FUNCTIONS.items())
     yield time.sleep, waits.sleep
-    yield os.urandom, lambda process, size: process.world.urandom(size)
+    yield os.urandom, _urandom
+    yield from signals.functions()
+    yield threading.main_thread, partial(threads.main_thread, threading.main_thread)
     yield sqlite3.connect, partial(_connect_sqlite, sqlite3.connect)
     yield asyncio.new_event_loop, ThreadLoop
     if uvloop := sys.modules.get("uvloop"):
@@ -133,7 +159,7 @@ def _builtin_methods() -> Iterator[tuple[type, str, object]]:
         real = vars(cls)["acquire"]
         for name in ("acquire", "__enter__"):
             yield cls, name, _simulated(real, partial(waits.acquire, real))
-    for name, fake in (("get", waits.get), ("put", waits.put), ("put_nowait", waits.put)):
+    for name, fake in (("get", waits.get), ("put", waits.put), ("put_nowait", waits.put_nowait)):
         yield queue.SimpleQueue, name, _simulated(vars(queue.SimpleQueue)[name], fake)
 
 
@@ -178,7 +204,7 @@ def _own_lock(real: Fake, process: Process, lock: Lock, *arguments: object) -> o
 
 
 def _number(real: Fake, process: Process, new: object, /, *arguments: Any, **kwargs: Any) -> None:
-    vars(new).update(_number=next(process.world.numbers))  # Sets of them get a fixed order.
+    vars(new).setdefault(HASH, next(process.world.numbers))
     real(new, *arguments, **kwargs)
 
 
@@ -193,20 +219,8 @@ def _start_child(child: object, real: Fake, /, *arguments: Any, **kwargs: Any) -
         real(child, *arguments, **{**kwargs, "env": {**env, CHILD_VARIABLE: "1"}})
 
 
-class _GuardedCallback(partial[object]):
-    """An `atexit` callback of simulated code, which must not reach a real cluster either."""
-
-    def __call__(self) -> None:
-        with patch.object(simulation_hooks, "simulator", Guard()), suppress(Closed):
-            super().__call__()
-
-    def __eq__(self, other: object) -> bool:
-        return self.func == other  # for `atexit.unregister`
-
-
-def _at_exit(real: Fake, process: Process, callback: Fake, /, *args: Any, **kwargs: Any) -> Fake:
-    real(_GuardedCallback(callback, *args, **kwargs))
-    return callback
+def _urandom(process: Process, size: int, /) -> bytes:
+    return process.world.urandom(operator.index(size))
 
 
 def _open_store(real: Fake, process: Process, path: object, **options: Any) -> object:
@@ -225,12 +239,16 @@ def _seed(real: Any, process: Process, rng: object, a: object = None, version: i
     real(rng, process.world.urandom(16) if a is None else a, version)
 
 
-def _as_completed(process: Process, works: Iterable[Any], **options: Any) -> object:
+def _as_completed(process: Process, fs: Iterable[Any], **options: Any) -> object:
     """Start the coroutines in the given order. asyncio starts them in the order of a set."""
-    return asyncio.tasks.as_completed([asyncio.ensure_future(work) for work in works], **options)
+    if not asyncio.isfuture(fs) and not asyncio.iscoroutine(fs):  # asyncio rejects these.
+        fs = [asyncio.ensure_future(work) for work in dict.fromkeys(fs)]
+    return asyncio.tasks.as_completed(fs, **options)
 
 
 def _escape(what: str, advice: str, process: Process, *arguments: object, **_: object) -> None:
+    if arguments and isinstance(arguments[0], asyncio.BaseEventLoop) and arguments[0].is_closed():
+        raise RuntimeError("Event loop is closed")  # asgiref tries the loop of an earlier test.
     for work in filter(inspect.iscoroutine, arguments):
         work.close()  # Python would warn that it was never awaited.
     process.escape(what, advice)

@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from labrpc.sim.loop import VirtualLoop, process_context
 from labrpc.transport import Address
 from shardkv.errors import Closed
+from simulator.applications.process_globals import ProcessGlobals
 from simulator.applications.trace import Trace
 from simulator.cluster import SimCluster
 
@@ -44,11 +45,11 @@ class Task(asyncio.Task[T]):
     """A task whose hash is its number, so that sets have a fixed order."""
 
     def __init__(self, work: Any, *, loop: Any, **options: Any) -> None:
-        self._number: int = loop._tasks_created
+        self._shardkv_sim_hash: int = loop._tasks_created
         super().__init__(work, loop=loop, **options)
 
     def __hash__(self) -> int:
-        return self._number
+        return self._shardkv_sim_hash
 
 
 class World:
@@ -65,6 +66,8 @@ class World:
         self.readings = 0  # of the clocks; see `clocks.py`
         self.lock_holders: dict[object, Process] = {}
         self.queue_events: dict[object, asyncio.Event] = {}
+        self.globals = ProcessGlobals()
+        self.real_wait_seconds = 0.0  # see `real_workers.py`
         self.failure: BaseException | None = None
         self.is_over = False
 
@@ -83,6 +86,9 @@ class World:
 class Process:
     """An application process: some threads, their connections, and an address on the network."""
 
+    main: "MainThread | SimulatedThread"
+    """The thread that runs the process's function. Only a `leader` has one."""
+
     def __init__(self, world: World, label: str) -> None:
         self.world, self.label = world, label
         restarts = sum(other.label == label for other in world.processes)
@@ -96,6 +102,7 @@ class Process:
         self.restart: Callable[[], object] | None = None  # set if the process may crash
         self.before_step: Work[None] = _nothing  # awaited before each call or sleep
         self.owner_of_threads: Callable[[], Process] = lambda: self
+        self.leader = self  # The test's threads share the signals and pools of the test's process.
         world.processes.append(self)
 
     def own(self, shared: object, make: Callable[[], T]) -> T:
@@ -148,25 +155,60 @@ class MainThread:
     """pytest's thread. It runs the test function, and the simulator's loop while the test waits."""
 
     def __init__(self, process: Process) -> None:
-        self.process = process
+        self.process, self.thread = process, threading.current_thread()
+        self._handlers: list[Callable[[], None]] = []
 
     def block(self, work: Work[T]) -> T:
-        world, loop = self.process.world, self.process.world.loop
-        if not world.is_over:
-            task = self.process.spawn(_awaited(work))
-            task.add_done_callback(lambda _: loop.stop())
-            own_loop = asyncio._get_running_loop()  # The test may have called `asyncio.run`.
-            asyncio._set_running_loop(None)
-            try:
-                while not task.done() and not world.is_over:
-                    loop.run_forever()
-                    for message, error in loop.failures:
-                        world.report(message, error)
-            finally:
-                asyncio._set_running_loop(own_loop)
+        world = self.process.world
         if world.is_over:
             raise Stopped
+        task = self.process.spawn(_awaited(work))
+        task.add_done_callback(lambda _: world.loop.stop())
+        while not task.done():
+            self._run_loop()
+            world.globals.switch_to(self.process)
+            if world.is_over:
+                raise Stopped
+            try:
+                while self._handlers:
+                    self._handlers.pop(0)()
+            except BaseException:
+                task.cancel()
+                raise
         return task.result()
+
+    def interrupt(self, handler: Callable[[], None]) -> None:
+        """Have the thread call a signal handler. Its wait continues unless the handler raises."""
+        self._handlers.append(handler)
+        self.process.world.loop.stop()
+
+    def _run_loop(self) -> None:
+        world = self.process.world
+        own_loop = asyncio._get_running_loop()  # The test may have called `asyncio.run`.
+        own_task = asyncio.current_task(own_loop) if own_loop else None
+        if own_task is not None:  # From Python 3.14, a thread's loops share one current task.
+            asyncio._leave_task(own_task.get_loop(), own_task)
+        asyncio._set_running_loop(None)
+        try:
+            world.loop.run_forever()
+            for message, error in world.loop.failures:
+                world.report(message, error)
+        finally:
+            asyncio._set_running_loop(own_loop)
+            if own_task is not None:
+                asyncio._enter_task(own_task.get_loop(), own_task)
+
+
+class _Wait:
+    """The work that a simulated thread waits for, and its outcome."""
+
+    task: "asyncio.Task[None]"  # It awaits the work.
+
+    def __init__(self, work: Work[Any]) -> None:
+        self.work, self.finished = work, asyncio.Event()
+        self.result: Any = None
+        self.error: Exception | None = None
+        self.handler: Callable[[], None] | None = None  # set if a signal has interrupted the wait
 
 
 class SimulatedThread:
@@ -180,8 +222,7 @@ class SimulatedThread:
         self._resumed, self._suspended = threading.Lock(), threading.Lock()
         _acquire(self._resumed)
         _acquire(self._suspended)
-        self._work: Work[Any] | None = _nothing  # None once the thread has ended
-        self._outcome: tuple[Any, Exception | None] = None, None  # of the work
+        self._wait: _Wait | None = _Wait(_nothing)  # None once the thread has ended
         self._stops, is_daemon = 0, thread.daemon
         vars(thread).update(run=partial(self._main, thread.run))
         thread.daemon = True  # If it is abandoned, it must not keep pytest from exiting.
@@ -192,48 +233,78 @@ class SimulatedThread:
         process.spawn(self._drive())
 
     async def _drive(self) -> None:
-        while (work := self.resume()) is not None:
+        task = asyncio.current_task()
+        assert task is not None
+        while (wait := self.resume()) is not None:
+            wait.task = task
             try:
-                self._outcome = await work(), None
+                wait.result = await wait.work()
             except Exception as error:
-                self._outcome = None, error
+                wait.error = error
             except asyncio.CancelledError:
                 if self._world.is_over:
                     raise
-                self._outcome = None, Closed()  # Another thread has closed the client.
+                wait.error = Closed()  # Another thread has closed the client.
+            wait.finished.set()
+            if wait.handler is not None:  # The task of `interrupt` drives the thread now.
+                return
         self.ended.set()
 
+    def interrupt(self, handler: Callable[[], None]) -> None:
+        """Have the thread call a signal handler. Its wait continues unless the handler raises."""
+
+        async def take_over() -> None:
+            if self._wait is not None:
+                self._wait.handler = handler
+                await self._drive()
+
+        self.process.spawn(take_over())
+
     def block(self, work: Work[T]) -> T:
+        wait = latest = self._suspend(work)
+        while latest.handler is not None:
+            try:
+                latest.handler()
+            except BaseException:
+                wait.task.cancel()
+                raise
+            latest = self._suspend(wait.finished.wait)
+        if wait.error is not None:
+            raise wait.error
+        result: T = wait.result
+        return result
+
+    def _suspend(self, work: Work[Any]) -> _Wait:
+        """Give up control until the work has finished or a signal arrives."""
+        wait = _Wait(work)
         self._stops += self._world.is_over
         if not self._world.is_over or self._stops > STOPS_MAX:
-            self._work = None if self._world.is_over else work
+            self._wait = None if self._world.is_over else wait
             self._suspended.release()
             _acquire(self._resumed)
+            self._world.globals.switch_to(self.process.leader)
         if self._world.is_over:
             raise Stopped
-        result: T
-        result, error = self._outcome
-        if error is not None:
-            raise error
-        return result
+        return wait
 
     def _main(self, run: Callable[[], object]) -> None:
         _acquire(self._resumed)
         _local.thread = self
         try:
             if not self._world.is_over:
+                self._world.globals.switch_to(self.process.leader)
                 run()
         except SystemExit:
             pass  # It ends only the thread.
         except BaseException as error:
             self._world.fail(error)
         finally:
-            self._work = _local.thread = None
+            self._wait = _local.thread = None
             self._suspended.release()
 
-    def resume(self) -> Work[Any] | None:
+    def resume(self) -> _Wait | None:
         """Run the thread until it waits or ends, and return what it waits for."""
-        if self._work is None:
+        if self._wait is None:
             return None
         self._world.running = ident = self.thread.ident or 0
         self._resumed.release()
@@ -244,15 +315,15 @@ class SimulatedThread:
             self._world.fail(error)
             stop = ctypes.pythonapi.PyThreadState_SetAsyncExc
             stop(ctypes.c_ulong(ident), ctypes.py_object(Stopped))
-            self._work = None
+            self._wait = None
             return None
         finally:
             self._world.running = 0
-        work: Work[Any] | None = self._work
-        if work is None and self._stops <= STOPS_MAX:
+        wait: _Wait | None = self._wait
+        if wait is None and self._stops <= STOPS_MAX:
             with on_thread(None):
                 threading.Thread.join(self.thread)  # `is_alive` must not depend on real time.
-        return work
+        return wait
 
 
 class _Local(threading.local):

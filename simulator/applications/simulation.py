@@ -158,14 +158,16 @@ class Simulation:
             process.restart = spawn if restart else None
             arguments = _main, process, function, is_async, result
             run = context.copy().run
-            SimulatedThread(process, threading.Thread(None, run, label, arguments, daemon=False))
+            thread = threading.Thread(None, run, label, arguments, daemon=False)
+            process.main = SimulatedThread(process, thread)
 
         self._faults.remaining = FAULTS_MAX
         spawn()
         return result
 
-    def _new_process(self, world: World, label: str) -> Process:
+    def _new_process(self, world: World, label: str, leader: Process | None = None) -> Process:
         process = Process(world, label)
+        process.leader = leader or process
         self._faults.aim_at(process)
         return process
 
@@ -185,14 +187,17 @@ class Simulation:
             world = loop.run_until_complete(self._bootstrap(loop, plan))
             main, guard = Process(world, "test"), simulation_hooks.simulator
             # The test's threads may be a server that its processes call, so they get faults too.
-            main.owner_of_threads = cache(partial(self._new_process, world, "threads"))
+            main.owner_of_threads = cache(partial(self._new_process, world, "threads", main))
+            main.main = thread = MainThread(main)
             assert isinstance(guard, Guard), "a simulation must run inside `patched`"
             guard.has_started = True
             stack.callback(setattr, guard, "has_started", False)
             stack.enter_context(watchdog(world))
+            stack.callback(world.globals.switch_to, None)
             stack.callback(_stop_threads, world)
             try:
-                with on_thread(MainThread(main)):
+                with on_thread(thread):
+                    world.globals.switch_to(main)
                     _check_clock(main)
                     copy_context().run(test)
             except BaseException as error:  # The caller reports it.
@@ -228,9 +233,20 @@ class Simulation:
             TimeoutError(
                 f"the test did not finish in {self._timeout:g} simulated seconds; still running: "
                 f"{', '.join(waiting[1:] or waiting)}. Use start for a function that never "
-                "returns, or raise the timeout of the shardkv_sim marker"
+                f"returns, or raise the timeout of the shardkv_sim marker{_lost_workers(world)}"
             )
         )
+
+
+def _lost_workers(world: World) -> str:
+    """Return a hint if a process may be waiting for a thread that ended with another process."""
+    for one in world.threads.values():
+        if one.process.has_ended and one.thread.daemon and one.thread.is_alive():
+            return (
+                f". The thread {one.thread.name!r} ended with {one.process.label}; if other "
+                "processes need it, start it in the test function"
+            )
+    return ""
 
 
 def _main(process: Process, function: Function, is_async: bool, result: Any) -> None:
@@ -252,7 +268,11 @@ def _main(process: Process, function: Function, is_async: bool, result: Any) -> 
             join_all(process)
             result.set_result(value)
         except SystemExit as error:
-            process.world.fail(error) if error.code else result.set_result(None)
+            if error.code:
+                process.world.fail(error)
+            else:
+                join_all(process)
+                result.set_result(None)
         except Exception as error:  # `run` or `start` reports it.
             is_database = type(error).__name__ in ("ProgrammingError", "OperationalError")
             for symptom, advice in SQLITE_ADVICE.items():

@@ -1,24 +1,25 @@
-"""Threads, thread pools and event loops of the application, under the seed's scheduler."""
+"""Threads and event loops of the application, under the seed's scheduler."""
 
 import asyncio
-import copy
-import queue
+import inspect
+import signal
+import sys
 import threading
 from collections.abc import Callable, Sized
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from simulator.applications import pools, waits
 from simulator.applications.processes import STOPS_MAX, Process, SimulatedThread, Stopped, Task
 
 BUSY_TURNS_MAX: Final = 100
 """After this many iterations without a wait, an event loop lets `BUSY_SECONDS` pass."""
 BUSY_SECONDS: Final = 1e-4
-_submit: Final = ThreadPoolExecutor.submit
-_shutdown: Final = ThreadPoolExecutor.shutdown
 _join: Final = threading.Thread.join
 
 
 def start(process: Process, thread: threading.Thread) -> None:
+    if not vars(thread).get("_initialized"):
+        raise RuntimeError("thread.__init__() not called")
     if thread.ident is not None:
         raise RuntimeError("threads can only be started once")
     SimulatedThread(process.owner_of_threads(), thread)
@@ -26,16 +27,17 @@ def start(process: Process, thread: threading.Thread) -> None:
 
 def join(process: Process, thread: threading.Thread, timeout: float | None = None) -> None:
     simulated = process.world.threads.get(id(thread))
-    if simulated is None or thread is threading.current_thread():
+    if simulated is None or simulated.ended.is_set() or thread is threading.current_thread():
         _join(thread, timeout)
-    elif not simulated.ended.is_set():
+    else:
+        if timeout is not None:
+            timeout = waits.checked_timeout(max(timeout, 0))
         process.wait_for(simulated.ended, timeout)
 
 
 def join_all(process: Process) -> None:
     """Wait for the thread pools and the threads that are not daemons, as Python does at exit."""
-    for pool in process.owned(ThreadPoolExecutor):
-        _shutdown(pool)
+    pools.shut_down_all(process)
     for other in list(process.world.threads.values()):
         thread = other.thread
         is_awaited = other.process is process and not thread.daemon and thread.is_alive()
@@ -45,31 +47,18 @@ def join_all(process: Process) -> None:
     return None
 
 
-def submit(process: Process, pool: ThreadPoolExecutor, /, *arguments: Any, **kwargs: Any) -> object:
-    return _submit(_own_pool(process, pool), *arguments, **kwargs)
-
-
-def shutdown(process: Process, pool: ThreadPoolExecutor, /, *arguments: Any, **kwargs: Any) -> None:
-    _shutdown(_own_pool(process, pool), *arguments, **kwargs)
-
-
-def _own_pool(process: Process, pool: ThreadPoolExecutor) -> ThreadPoolExecutor:
-    """Return the process's copy of a pool. A global pool's own workers may be real threads."""
-
-    def make() -> ThreadPoolExecutor:
-        own = copy.copy(pool)
-        vars(own).update(_work_queue=queue.SimpleQueue(), _idle_semaphore=threading.Semaphore(0))
-        vars(own).update(_threads=set(), _shutdown_lock=threading.Lock())
-        return own
-
-    return process.owner_of_threads().own(pool, make)
+def main_thread(real: Callable[[], threading.Thread], process: Process) -> threading.Thread:
+    """Implement `threading.main_thread`, which programs check before they handle signals."""
+    if sys._getframe(2).f_globals.get("__name__") == "asyncio.events":
+        return real()  # `get_event_loop` would create a real loop for the process.
+    return process.leader.main.thread
 
 
 class _Future(asyncio.Future[Any]):
-    number = 0
+    _shardkv_sim_hash = 0
 
     def __hash__(self) -> int:
-        return self.number
+        return self._shardkv_sim_hash
 
 
 class ThreadLoop(asyncio.BaseEventLoop):
@@ -82,6 +71,7 @@ class ThreadLoop(asyncio.BaseEventLoop):
         self._process, self._world, self._selector = process, process.world, self
         self._woken = asyncio.Event()
         self._tasks_created = self._busy_turns = self._stops = 0
+        self._signals: set[int] = set()
         self.set_task_factory(self._make_task)
         self.set_exception_handler(self._fail)
 
@@ -115,15 +105,34 @@ class ThreadLoop(asyncio.BaseEventLoop):
     def _process_events(self, events: None) -> None:
         """Do nothing, because `select` reports no events."""
 
-    def add_signal_handler(self, *_: object) -> None:
-        """Do nothing, because no signal is delivered."""
+    def add_signal_handler(self, sig: int, callback: Any, *args: object) -> None:
+        if inspect.iscoroutine(callback) or inspect.iscoroutinefunction(callback):
+            raise TypeError("coroutines cannot be used with add_signal_handler()")
+        signal.getsignal(sig)  # It validates the number.
+        if self.is_closed():
+            raise RuntimeError("Event loop is closed")
+        try:
+            signal.signal(sig, lambda *_: self.call_soon_threadsafe(callback, *args))
+        except (ValueError, OSError) as error:
+            raise RuntimeError(f"cannot handle signal {sig}: {error}") from None
+        self._signals.add(sig)
 
-    def remove_signal_handler(self, *_: object) -> bool:
+    def remove_signal_handler(self, sig: int) -> bool:
+        if sig not in self._signals:
+            return False
+        self._signals.remove(sig)
+        signal.signal(sig, signal.default_int_handler if sig == signal.SIGINT else signal.SIG_DFL)
         return True
+
+    def close(self) -> None:
+        super().close()
+        if not self._world.is_over:  # After the run, this would change pytest's handlers.
+            for number in sorted(self._signals):
+                self.remove_signal_handler(number)
 
     def create_future(self) -> "asyncio.Future[Any]":
         future = _Future(loop=self)
-        future.number = next(self._world.numbers)
+        future._shardkv_sim_hash = next(self._world.numbers)
         return future
 
     def _make_task(self, loop: object, work: Any, **options: Any) -> "asyncio.Task[Any]":

@@ -7,10 +7,13 @@ import queue
 import random
 import re
 import shlex
+import signal
 import socket
 import sqlite3
+import ssl
 import subprocess
 import sys
+import textwrap
 import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -18,6 +21,7 @@ from datetime import date, datetime
 
 import pytest
 
+import pytest_shardkv
 import shardkv
 from shardkv import aio, sync
 from shardkv.client import simulation_hooks
@@ -169,7 +173,10 @@ def test_breakpoint(shardkv_sim):
 @pytest.mark.release
 def test_ctrl_c_and_a_timeout_end_the_search(tmp_path):
     text = """
-import os, signal, pytest
+import functools, os, signal, pytest
+
+# A function that is stored in an object is not simulated, so these send real signals.
+set_timer, kill = functools.partial(signal.setitimer), functools.partial(os.kill)
 
 def spin(kv):
     while True:
@@ -178,10 +185,10 @@ def spin(kv):
 @pytest.mark.timeout(600, method="signal")
 def test_timeout(shardkv_sim):
     # Shorten pytest-timeout's timer only now, so that it cannot expire during a slow setup.
-    shardkv_sim.run(lambda kv: spin(signal.setitimer(signal.ITIMER_REAL, 0.1)))
+    shardkv_sim.run(lambda kv: spin(set_timer(signal.ITIMER_REAL, 0.1)))
 
 def test_interrupt(shardkv_sim):
-    shardkv_sim.run(lambda kv: spin(os.kill(os.getpid(), signal.SIGINT)))
+    shardkv_sim.run(lambda kv: spin(kill(os.getpid(), signal.SIGINT)))
 
 def test_never_reached():
     pass
@@ -310,6 +317,70 @@ def test_connect_is_eager_again():
     assert "2 passed, 1 skipped, 1 xfailed" in run_pytest(tmp_path, text=text)
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "connect()",
+        "[connect() for _ in 'a']",
+        "{a: [connect() for _ in a] for a in 'a'}",
+        "list(connect() for _ in 'a')",
+        "def clients(): yield connect()\nnext(clients())",
+        "def clients(): return [connect() for _ in 'a']\nclients()",
+        "try: 1 / 0\nexcept ZeroDivisionError: connect()",
+    ],
+)
+def test_only_try_and_with_make_an_import_connect_at_once(statement, monkeypatch):
+    monkeypatch.setattr(pytest_shardkv, "_is_preparing", True)
+    body, deferred = textwrap.indent(statement, " "), []
+    names = {"connect": lambda: deferred.append(simulation_hooks.defers_connections())}
+
+    exec(statement, names)
+    exec(f"try:\n{body}\nexcept OSError: pass", names)
+    exec(f"with memoryview(b''):\n{body}", names)
+
+    assert deferred == [True, False, False]
+
+
+def test_an_unrelated_test_gets_no_fixture_from_the_plugin(request):
+    assert request.config.pluginmanager.is_registered(pytest_shardkv)
+    assert not set(request.fixturenames) & vars(pytest_shardkv).keys()
+
+
+class TestFixtureOrder:
+    @pytest.fixture(autouse=True)
+    def is_function_guarded(self):
+        return simulation_hooks.simulator is not None
+
+    @pytest.mark.shardkv_sim(seeds=1)
+    def test_only_wider_scopes_come_first(
+        self, is_function_guarded, shardkv_sim, is_module_guarded
+    ):
+        assert (is_module_guarded, is_function_guarded) == (False, True)
+
+
+@pytest.fixture(scope="module")
+def is_module_guarded():
+    return simulation_hooks.simulator is not None
+
+
+@pytest.mark.slow
+def test_an_unrelated_project_needs_neither_posix_nor_shardkv(tmp_path):
+    (tmp_path / "no_posix.py").write_text("""
+import os, signal, sys
+
+sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "shardkv", "simulator"]))
+del os.fork, os.register_at_fork, os.killpg
+del signal.SIGALRM, signal.SIGKILL, signal.SIGVTALRM, signal.pthread_kill, signal.setitimer
+""")
+    plugins = "-p", "no_posix", "-p", "pytest_shardkv"
+
+    output = run_pytest(
+        tmp_path, *plugins, text="def test_a(): pass", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"
+    )
+
+    assert "1 passed" in output
+
+
 @pytest.mark.slow
 def test_a_projects_own_simulator_module_is_named(tmp_path):
     (tmp_path / "simulator.py").touch()
@@ -325,6 +396,7 @@ def test_everything_that_is_patched_is_restored():
         owners += [random.Random, socket.socket, threading.Thread, threading.Condition]
         owners += [ThreadPoolExecutor, Future, date, queue.SimpleQueue, subprocess.Popen, sqlite3]
         owners += [type(threading.Lock()), type(threading.RLock()), simulation_hooks]
+        owners += [signal, sys.modules["_signal"], queue.Queue, ssl.SSLSocket]
         owners += calls.CLASSES
         return [dict(vars(one)) for one in owners], state.__defaults__, random.getstate()
 

@@ -1,7 +1,10 @@
 """Tests for threads, thread pools and event loops under `shardkv_sim`."""
 
 import asyncio
+import inspect
+import os
 import queue
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -16,7 +19,10 @@ import shardkv
 from simulator.applications.patches import patched
 from simulator.applications.processes import NotSimulated
 from simulator.applications.simulation import Simulation
+from tests.support import global_pool_library
 from tests.support.app_examples import failing_seeds, first_failure
+from tests.support.ports import free_port
+from tests.support.processes import wait_for
 
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 few_seeds = pytest.mark.shardkv_sim(seeds=3)
@@ -27,8 +33,21 @@ KV = shardkv.connect("production.invalid:7400", lazy=True)
 def global_pool():
     with ThreadPoolExecutor(2) as pool:
         assert pool.submit(abs, -1).result() == 1  # It has a real, idle worker now.
+        use_library_pools()
         yield pool
+        use_library_pools()
         assert pool.submit(abs, -2).result() == 2
+    global_pool_library.pool.stop()
+
+
+def use_library_pools():
+    assert anyio.run(anyio.to_thread.run_sync, abs, -1) == 1
+    assert global_pool_library.pool.submit(int).result() == 0
+
+
+def in_library_pool(jobs, _):
+    for future in [global_pool_library.pool.submit(job) for job in jobs]:
+        future.result()
 
 
 def in_threads(jobs, _):
@@ -70,6 +89,7 @@ WAYS = {
     "Timer": in_unjoined_timers,
     "pool": in_pool,
     "global pool": in_global_pool,
+    "library pool": in_library_pool,
     "to_thread": lambda jobs, _: asyncio.run(to_thread(jobs)),
     "uvloop": lambda jobs, _: uvloop.run(to_thread(jobs)),
     "AnyIO": lambda jobs, _: anyio.run(in_anyio_workers, jobs),
@@ -100,7 +120,7 @@ def read_and_write():
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_correct_threads_pass_and_a_seed_repeats(way, global_pool):
-    sim, threads = Simulation(), threading.active_count()
+    sim, threads = Simulation(), set(threading.enumerate())
     test = partial(counting(way, global_pool, lambda: KV.add("count")), sim)
 
     with patched():
@@ -110,7 +130,7 @@ def test_correct_threads_pass_and_a_seed_repeats(way, global_pool):
     traces = [run.trace.lines(1000) for run in runs]
     assert traces[:8] == traces[8:]
     assert sim.has_injected_faults
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads
 
 
 @pytest.mark.slow
@@ -283,3 +303,103 @@ def test_abandoned_tasks_are_unwound_before_the_test_ends():
 
     assert not list(failing_seeds(test, [1]))
     assert cleaned
+
+
+@few_seeds
+def test_an_exit_waits_for_the_threads_of_the_process(shardkv_sim):
+    done = []
+
+    def work(kv):
+        threading.Timer(100, done.append, [True]).start()
+        sys.exit()
+
+    shardkv_sim.run(work)
+    assert done
+
+
+# Pools and workers that processes share
+
+
+@few_seeds
+@pytest.mark.parametrize("is_global", [False, True])
+def test_the_test_shuts_a_pool_down_for_all_processes(shardkv_sim, global_pool, is_global):
+    pool, jobs = global_pool if is_global else ThreadPoolExecutor(), []
+    shardkv_sim.run(lambda _: pool.shutdown())  # This affects only that process.
+    shardkv_sim.start(lambda _: jobs.append(pool.submit(time.sleep, 100)))
+    shardkv_sim.eventually(lambda: jobs)
+
+    pool.shutdown()
+
+    assert jobs[0].done()
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        shardkv_sim.run(lambda _: pool.submit(int))
+
+
+def test_a_library_that_a_process_imports_has_a_working_pool_afterward():
+    library = {"__name__": "library"}
+
+    def work(kv):
+        if "pool" not in library:
+            exec(inspect.getsource(global_pool_library), library)
+        assert library["pool"].submit(int).result() == 0
+
+    assert not list(failing_seeds(lambda sim: [sim.run(work), sim.run(work)], [1, 2]))
+    work(None)
+    library["pool"].stop()
+
+
+@pytest.mark.parametrize(
+    ("imports", "statement", "is_called"),
+    [
+        ("from threading import Thread", "pass", True),
+        ("from threading import Thread", "state.clear()", False),
+        ("from threading import Thread", "state[:] = []", False),
+        ("", "pass", False),
+    ],
+)
+def test_a_fork_hook_is_used_only_if_it_may_replace_a_pool(imports, statement, is_called):
+    library, seen = {"__name__": "library", "state": ["original"]}, []
+    exec(f"{imports}\ndef hook(): global state; {statement}; state = []", library)
+    os.register_at_fork(after_in_child=library["hook"])
+
+    assert not list(failing_seeds(lambda _: seen.extend(library["state"]), [1]))
+
+    assert seen == ([] if is_called else ["original"])
+    assert library["state"] == ["original"]
+
+
+def test_a_timeout_names_a_worker_that_ended_with_its_process():
+    def test(sim):
+        pool = global_pool_library.Pool()
+        for _ in range(2):
+            sim.run(lambda _: pool.submit(int).result())
+
+    failure = first_failure(test, timeout=10).failure
+
+    assert "The thread 'library worker' ended with process-1" in str(failure)
+
+
+@pytest.fixture
+def real_worker():
+    pool = global_pool_library.Pool()
+    pool.submit(int).result()
+    wait_for(lambda: pool.jobs.not_empty._waiters, "an idle worker")
+    yield pool
+    pool.stop()
+
+
+@few_seeds
+def test_the_job_of_an_older_worker_takes_no_simulated_time(shardkv_sim, real_worker):
+    assert shardkv_sim.run(lambda _: real_worker.submit(partial(time.sleep, 0.01)).done()) == [True]
+
+
+def test_the_call_of_an_older_worker_is_refused_before_the_test_ends(real_worker):
+    kv = shardkv.connect(f"127.0.0.1:{free_port()}", lazy=True)
+
+    def job():
+        time.sleep(0.1)
+        kv.put("key", "value")
+
+    failure = first_failure(lambda _: real_worker.submit(job), [1]).failure
+
+    assert "start the thread inside the test" in str(failure)
