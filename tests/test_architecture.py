@@ -46,6 +46,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "socket": (
         "labrpc/grpc/*",
         "labrpc/system/sockets.py",
+        "simulator/applications/socket_guard.py",
         "shardkv/*",
         "simulator/applications/patches.py",
     ),

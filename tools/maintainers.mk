@@ -8,7 +8,7 @@ WEB_SECONDS_MAX ?= 600
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \
 	coverage traces scorecard scorecard-check config http-docs constraints lint-workflows web ci-web proto ci-fast \
-	ci-fast-again dist gate-tests release-status signals drills lint-platforms ci-install
+	ci-fast-again dist gate-tests release-status signals drills lint-platforms ci-install ci-macos
 
 # The `*-again` targets make the retry that CI makes by itself (tests/support/strict.py). They fail without
 # running a test unless every failure of the last run was a timeout in a test of real processes.
@@ -186,7 +186,7 @@ constraints: | $(VENV)/pyvenv.cfg  ## upgrade the pins in constraints.txt; with 
 # A separate cache keeps this target and `make lint` from invalidating each other's results.
 lint-platforms: $(DEV_STAMP)  ## check the types of all code for macOS, and of the client for Windows
 	$(BIN)/mypy --strict --platform darwin --cache-dir .mypy_cache/darwin
-	MYPY_CACHE_DIR=.mypy_cache/win32 $(BIN)/python -m tools.check_windows_types
+	$(BIN)/python -m tools.check_windows_types
 
 lint-workflows:  ## check .github/workflows with actionlint, which comes from conda-forge if it is not installed
 	PATH="$$PATH:$(abspath $(VENV))/actionlint/bin"; \
@@ -229,6 +229,10 @@ ci-fast: $(FAST_STAMP)  ## check that the compiled build behaves like the source
 
 ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
 	$(TESTED_FAST) $(RETRY)
+
+# Tests that need Linux are skipped here, which CI would otherwise count as failures.
+ci-macos: $(DEV_STAMP)  ## run the quick tests and the demo without the facilities that macOS lacks
+	STRICT_TESTS= IMITATED_PLATFORM=darwin PYTHONPATH='$(CURDIR)/tests/platforms/imitation' $(MAKE) test demo
 
 ci-install: $(STAMP)  ## check that all platforms have wheels, and test HEAD's wheel on Python 3.14 without pins or a compiler
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(RESOLVER)

@@ -52,7 +52,7 @@ def binding() -> Binding:
             module = import_module(module_name)
         except ImportError as error:
             if not (isinstance(error, ModuleNotFoundError) and error.name == module_name):
-                broken.append(f"{name} is installed but cannot be imported ({error})")
+                broken.append(f"{name} cannot be imported ({error})")
             continue
         for problem in broken:
             log.warning("%s; using %s instead", problem, name)

@@ -1138,5 +1138,7 @@ def _run_local_command(handler: Callable[[], Reply]) -> Reply:
 def _unknown_command_error(words: Sequence[bytes]) -> ErrorReply:
     shown = [word[:128].decode("utf-8", "replace") for word in words[:20]]
     following = "".join([f"'{word}' " for word in shown[1:]])
+    if shown == ["SHARDKV"]:  # Wire format: `shardkv_sim` recognizes a gateway by this text.
+        following = "(see shardkv_version in INFO)"
     # Wire format: Redis clients match "ERR unknown command" to detect a missing command.
     return ErrorReply(f"ERR unknown command '{shown[0]}', with args beginning with: {following}")

@@ -9,6 +9,7 @@ import re
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
 from functools import cache, partialmethod
 from typing import Any, Final, NoReturn
 
@@ -23,6 +24,8 @@ HTTP_WRITE: Final = re.compile(
 PROBE_SECONDS: Final = 5.0
 REPLY_BYTES_MAX: Final = 4096
 Peer = tuple[str, int]
+Tls = tuple[ssl.SSLContext, str | None]
+"""The context and the server name of a TLS connection."""
 
 
 class SocketGuard:
@@ -34,7 +37,7 @@ class SocketGuard:
 
     def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
         self._refuse = refuse
-        self._may_be_gateway, self._is_node = cache(_may_be_gateway), cache(_is_node)
+        self._is_gateway, self._is_node = cache(_is_gateway), cache(_is_node)
 
     def replacements(self) -> Iterator[tuple[type, str, object]]:
         """Yield each class, the name of one of its methods, and the replacement for that method."""
@@ -61,21 +64,23 @@ class SocketGuard:
         if not is_internet or not (is_redis or HTTP_WRITE.match(data)):
             return
         host, port = peer = sender.getpeername()[:2]
-        if is_redis and self._may_be_gateway(peer):
-            self._refuse(f"a command to {host}:{port}, which may be shardkv's Redis gateway,")
+        tls = None
+        if isinstance(sender, ssl.SSLSocket):
+            tls = sender.context, sender.server_hostname
+        if is_redis and self._is_gateway(peer, tls):
+            self._refuse(f"a command to shardkv's Redis gateway at {host}:{port}")
         if not is_redis and self._is_node(peer):
             self._refuse(f"an HTTP write to the shardkv node at {host}:{port}")
 
 
-def _may_be_gateway(peer: Peer) -> bool:
-    """A server that requires a password or TLS does not identify itself, so it may be a gateway."""
+def _is_gateway(peer: Peer, tls: Tls | None) -> bool:
+    """A gateway names itself in `INFO`, and since 0.8.0 also without authentication."""
+    request = b"SHARDKV\r\nINFO server\r\nQUIT\r\n"
     try:
-        reply = _ask(peer, b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n*1\r\n$4\r\nQUIT\r\n")
-    except ConnectionRefusedError:  # The peer is a client, and the data is a reply to it.
+        reply = _ask(peer, request, tls)
+    except OSError:  # For example, the peer is a client, and the data is a reply to it.
         return False
-    except OSError:
-        return True
-    return b"shardkv_version" in reply or not reply.startswith((b"$", b"-ERR unknown command"))
+    return b"shardkv_version" in reply
 
 
 def _is_node(peer: Peer) -> bool:
@@ -88,8 +93,14 @@ def _is_node(peer: Peer) -> bool:
     return b'"title": "shardkv"' in reply or b'realm="shardkv"' in reply
 
 
-def _ask(peer: Peer, request: bytes) -> bytes:
-    with on_thread(None), socket.create_connection(peer, PROBE_SECONDS) as connection:
-        socket.SocketType.sendall(connection, request)  # The base class is not guarded.
-        with connection.makefile("rb") as replies:
-            return replies.read(REPLY_BYTES_MAX)
+def _ask(peer: Peer, request: bytes, tls: Tls | None = None) -> bytes:
+    """Send a request with the methods that are not guarded, and return the reply."""
+    with on_thread(None), ExitStack() as stack:
+        connection = stack.enter_context(socket.create_connection(peer, PROBE_SECONDS))
+        if tls is None:
+            socket.SocketType.sendall(connection, request)
+        else:
+            context, name = tls
+            connection = stack.enter_context(context.wrap_socket(connection, server_hostname=name))
+            connection.write(request)
+        return stack.enter_context(connection.makefile("rb")).read(REPLY_BYTES_MAX)

@@ -19,20 +19,21 @@ PORTABLE = {
         makedirs minor mkdir nice open path pathsep pipe posix_spawnp pread pwrite read
         register_at_fork rename replace scandir sep set_blocking set_inheritable setpgid
         setpriority stat stat_result statvfs strerror truncate umask unlink urandom utime wait4
-        waitpid waitstatus_to_exitcode walk write
+        waitpid waitstatus_to_exitcode walk write putenv
     """,
     "socket": """
         AF_INET AF_INET6 AF_UNIX AF_UNSPEC AI_PASSIVE EAI_NONAME IPPROTO_IPV6 IPPROTO_TCP
         AddressFamily IPV6_V6ONLY SHUT_RDWR SOCK_DGRAM SOMAXCONN SO_RCVBUF SocketKind
         SHUT_WR SOCK_STREAM SOL_SOCKET SO_KEEPALIVE SO_LINGER SO_REUSEADDR SO_SNDTIMEO TCP_NODELAY
         create_connection create_server gaierror getaddrinfo gethostname socket socketpair
+        SocketType
     """,
     "select": "PIPE_BUF POLLIN POLLOUT poll select",
     "signal": """
         ITIMER_REAL SIGALRM SIGCHLD SIGCONT SIGHUP SIGINT SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGTERM
         SIGTSTP SIGTTIN SIGTTOU SIGUSR1 SIGUSR2 SIGWINCH SIGXFSZ SIG_DFL SIG_IGN Signals
         ITIMER_PROF SIGPROF default_int_handler getitimer getsignal raise_signal set_wakeup_fd
-        SIGVTALRM pthread_kill setitimer signal
+        SIGVTALRM pthread_kill setitimer signal ITIMER_VIRTUAL NSIG SIGURG alarm strsignal
     """,
     "fcntl": """
         F_DUPFD_CLOEXEC F_GETFL F_GETLK F_SETFL F_UNLCK F_WRLCK LOCK_EX LOCK_NB LOCK_SH LOCK_UN

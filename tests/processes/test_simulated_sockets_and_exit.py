@@ -16,10 +16,13 @@ from shardkv.http.routes import ROUTES
 from simulator.applications.patches import patched
 from simulator.applications.processes import NotSimulated
 from simulator.applications.socket_guard import HTTP_WRITE
+from tests.support import tls_gateways
 from tests.support.app_examples import failing_seeds, first_failure
 from tests.support.processes import environment, wait_for
 from tests.support.redis_gateways import gateway, is_served
 from tests.support.redis_wire import real_server
+
+tls_gateway = tls_gateways.tls_gateway
 
 KEY = "simulated-sockets"
 
@@ -52,7 +55,7 @@ def test_the_gateway_is_refused_only_during_the_test(kv, gateway_url):
         assert client.get(KEY) == b"real"
 
 
-def test_a_real_redis_is_allowed_if_it_identifies_itself(tmp_path):
+def test_a_real_redis_is_allowed_with_or_without_a_password(tmp_path):
     with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port) as client:
         with patched():
             client.set("count", 1)
@@ -60,8 +63,16 @@ def test_a_real_redis_is_allowed_if_it_identifies_itself(tmp_path):
         assert client.get("count") == b"2"
 
         client.config_set("requirepass", "password")
-        with patched(), pytest.raises(shardkv.Closed, match="may be shardkv's Redis gateway"):
-            client.get("count")
+        with patched():
+            assert client.get("count") == b"2"
+
+
+def test_a_gateway_with_tls_and_users_is_refused(tls_gateway):
+    with tls_gateway.user("app", "--write-all") as client:
+        client.set(KEY, "real")
+        with patched(), pytest.raises(shardkv.Closed, match="Redis gateway"):
+            client.delete(KEY)
+        assert client.get(KEY) == b"real"
 
 
 def test_an_http_write_is_refused(kv, cluster):

@@ -93,6 +93,8 @@ RELEASE: Final = (
         ("tests/raft/disk/", "tests/formats/", _PROCESSES),
         _PROCEDURES,
     ),
+    Suite("windows", ".ci/windows", 3, ("tests/platforms/", f"{_PROCESSES}test_other_systems.py")),
+    Suite("macos", "make ci-macos", 7, ("tests/",), (*_GATE_ONLY, *_PROCEDURES)),
     Suite("programs", "make ci-programs", 6, ("tests/programs/",)),
     Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7, ("tests/signals/",)),
