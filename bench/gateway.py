@@ -34,7 +34,7 @@ from bench.peers import redis
 from bench.peers.processes import running
 from bench.stores import HOST, KEYS, PREFIX, VALUE_BYTES, Shardkv, run
 from shardkv import aio
-from shardkv.process.run import loop_factory
+from shardkv.process.event_loop import loop_factory
 
 PORT: Final = BASE_PORT + 3
 CONNECTIONS: Final = 32

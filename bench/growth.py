@@ -35,7 +35,7 @@ from bench.measuring import cpu_seconds, median, memory_megabytes, save
 from shardkv import aio
 from shardkv.cli.bench import BenchSummary, Measurements, ValueGenerator, Workload, measure
 from shardkv.client.clerk import Clerk
-from shardkv.process.run import loop_factory
+from shardkv.process.event_loop import loop_factory
 
 SMALL: Final = 10_000
 IN_FLIGHT: Final = 1_000

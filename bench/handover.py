@@ -51,7 +51,7 @@ from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.client.discovery import find_cluster
 from shardkv.limits import MOVE_BUDGET_PERCENT
-from shardkv.process.run import loop_factory
+from shardkv.process.event_loop import loop_factory
 from shardkv.protocol import admin
 from shardkv.routing import SlotRouting
 

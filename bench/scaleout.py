@@ -24,7 +24,7 @@ from typing import Any, Final
 from bench.cluster import Running, cluster
 from bench.measuring import cpu_seconds, save
 from shardkv import aio
-from shardkv.process.run import loop_factory
+from shardkv.process.event_loop import loop_factory
 
 KEYS: Final = 5000
 VALUE: Final = os.urandom(256)

@@ -43,6 +43,7 @@ nav:
   - Comparison: comparison.md
   - Developer guide:
       - python.md
+      - embedded.md
       - views.md
       - app-testing.md
       - data-model.md

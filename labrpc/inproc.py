@@ -19,7 +19,7 @@ class InprocTransport:
     def __init__(self, address: Address) -> None:
         self.address = address
         self._loop = asyncio.get_running_loop()
-        self._handlers: dict[str, CallHandler] = {}
+        self.handlers: dict[str, CallHandler] = {}
         self._listener: FrameHandler | None = None
         self._channels: dict[tuple[Address, bool], InprocChannel] = {}
         self._running: dict[asyncio.Task[bytes], None] = {}
@@ -29,7 +29,7 @@ class InprocTransport:
         """See `labrpc.transport.Transport`."""
         if self._closed or to != self.address:
             raise Unreachable(f"nothing is listening at {to} in this process")
-        handler = self._handlers.get(method)
+        handler = self.handlers.get(method)
         if handler is None:
             raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if timeout <= 0:
@@ -78,7 +78,7 @@ class InprocTransport:
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """See `labrpc.transport.Transport`."""
-        self._handlers[method] = handler
+        self.handlers[method] = handler
 
     def listen(self, handler: FrameHandler) -> None:
         """See `labrpc.transport.Transport`."""

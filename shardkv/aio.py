@@ -16,7 +16,7 @@ await kv.aclose()
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from os import PathLike
@@ -35,6 +35,7 @@ from shardkv.client.internals import internals_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import run_shielded
+from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.lazy_import import fork_safe, load
 from shardkv.util.text import quoted
 
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from shardkv.client.views.async_view import View as View
     from shardkv.client.views.async_view import ViewWatch as ViewWatch
     from shardkv.client.watches import Watch as Watch
+    from shardkv.node.shared.client import SharedStore
     from shardkv.settings.tls import TlsFiles
 
     FileOpening = files.FileOpening
@@ -156,7 +158,11 @@ def clerk_maker(
 
 
 def open(  # The name deliberately mirrors the builtin.
-    path: str | PathLike[str], *, shards: int | None = None, timeout: float = TIMEOUT_SECONDS
+    path: str | PathLike[str],
+    *,
+    shards: int | None = None,
+    timeout: float = TIMEOUT_SECONDS,
+    shared: bool = False,
 ) -> Opening:
     """Open an embedded store that runs inside this process, on disk or in memory.
 
@@ -170,20 +176,34 @@ def open(  # The name deliberately mirrors the builtin.
             leading `~` stands for the home directory.
         shards: The number of shards of a new store. Defaults to 64.
         timeout: The default timeout for operations, in seconds.
+        shared: Let any number of processes use the store at once. The first one starts a
+            background node, which exits soon after the last one has closed the store.
 
     Raises:
-        StoreInUse: The store is already open in this or another process.
+        StoreInUse: The store is already open, and that call or this one lacks `shared=True`.
         DataUnusable: The directory does not contain a store, or its data is corrupt. Nothing was
             changed.
         InvalidArgument: `shards` is out of range or differs from that of the existing store.
     """
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))
-    from shardkv.node import embedded  # Loads the server and LevelDB, which clients do not need.
-
-    directory = embedded.directory_of(path)
     seconds = _check_default_timeout(timeout)
-    return Opening(embedded.open_store(directory, shards=shards, timeout=seconds))
+    if shared:
+        store = shared_store_class().to_open(path, shards)
+        return Opening(connected(str(store.directory), seconds, None, store=store))
+    from shardkv.node import embedded  # Loads the server, which clients do not need.
+
+    return Opening(embedded.open_store(embedded.directory_of(path), shards=shards, timeout=seconds))
+
+
+def shared_store_class() -> "type[SharedStore]":
+    """Import the client of shared stores, which the client-only distribution lacks."""
+    if IS_CLIENT_ONLY:
+        raise InvalidArgument(needs_wsl("an embedded store"))
+    with fork_safe():
+        from shardkv.node.shared.client import SharedStore
+
+    return SharedStore
 
 
 def awake_or_asleep() -> float:
@@ -197,7 +217,9 @@ def _check_default_timeout(timeout: object) -> float:
 
 
 def parse_endpoints(endpoints: object) -> list[str]:
-    """Parse `endpoints` into a list of unique addresses."""
+    """Parse `endpoints` into a list of unique addresses, or of one absolute directory."""
+    if (directory := named_directory(endpoints)) is not None:
+        return [str(directory)]
     items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     given = list(items) if isinstance(items, Iterable) else [items]
     texts = [address.strip() for address in given if isinstance(address, str)]
@@ -210,12 +232,14 @@ def parse_endpoints(endpoints: object) -> list[str]:
         try:
             load("shardkv.settings.values").address(address)
         except ValueError as error:
-            raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
+            raise InvalidArgument(
+                f"endpoints: {quoted(address)} {error}{directory_hint(address)}"
+            ) from None
     return addresses
 
 
 def connect(
-    endpoints: str | Sequence[str] | EllipsisType = ...,
+    endpoints: str | PathLike[str] | Sequence[str] | EllipsisType = ...,
     *,
     timeout: float = TIMEOUT_SECONDS,
     tracer_provider: "TracerProvider | None" = None,
@@ -236,7 +260,8 @@ def connect(
             string or a sequence. The other nodes are discovered automatically. If omitted, the
             endpoints, and any TLS files and credentials that are not passed, are found as on the
             command line: in `SHARDKV_ENDPOINTS` or `./data/cluster.yaml`, in `SHARDKV_TLS_CA` and
-            the related variables, and in the login that `shardkv login` saved.
+            the related variables, and in the login that `shardkv login` saved. A path such as
+            `./store` names an existing local store, as `open(path, shared=True)` would.
         timeout: The default timeout for operations, in seconds. It also limits the wait for the
             cluster's first response, during which refused connections are retried.
         tracer_provider: An OpenTelemetry provider (from `opentelemetry-sdk`). Operations that its
@@ -274,6 +299,9 @@ def connect(
         raise
     finally:
         token = password = None
+    if isinstance(endpoints, PathLike) or named_directory(endpoints) is not None:
+        check_no_credentials(tls, login)
+        endpoints = str(named_directory(endpoints))
     if isinstance(endpoints, EllipsisType):
         with fork_safe():
             from shardkv.client_environment import connect_arguments
@@ -293,6 +321,7 @@ async def connected(
     login: "Login | None" = None,
     sender: str = NAME,
     lazy: bool = False,
+    store: "SharedStore | None" = None,
 ) -> AsyncIterator[Clerk]:
     """Implement `connect`, with credentials that are already parsed.
 
@@ -301,32 +330,35 @@ async def connected(
         login: The client's credentials, or None to read them from the environment.
         sender: The name that the client sends in handshakes.
         lazy: Whether to connect at the first call instead.
+        store: The local store that `endpoints` names, if it may have to be created.
     """
     addresses = parse_endpoints(endpoints)
     timeout = _check_default_timeout(timeout)
-    with fork_safe():  # An embedded store needs none of these.
+    with fork_safe():  # An embedded store does not need it.
         from labrpc.address_book import AddressBook
-        from shardkv.client import credentials
-        from shardkv.settings import env
 
-    client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
-    login = login or credentials.login_from_environment(env.environment())
-    if login is not None:
-        login.check(addresses, client_tls)
     book = AddressBook()  # The controller client fills it for all transports.
-    log_in = partial(_log_in, addresses, timeout, client_tls, login, sender, book)
     closing = AsyncExitStack()  # closes in reverse order
+    log_in: Callable[[], Awaitable[Connection]]
+    if (directory := named_directory(addresses)) is not None:
+        store = store or shared_store_class()(directory)
+        closing.callback(store.detach)
+        addresses, log_in = [store.ADDRESS], partial(store.connection, sender)
+    else:
+        client_tls, login = _credentials_for(addresses, tls, login)
+        retry = again and not lazy  # The calls of a lazy client retry by themselves.
+        log_in = partial(_log_in, addresses, timeout, client_tls, login, sender, book, retry=retry)
     make: Callable[..., Clerk] = Clerk
     if lazy:
         with fork_safe():
             from shardkv.client.lazy import Connector, LazyClerk
 
-        connector = Connector(partial(log_in, retry=False))  # The calls themselves retry.
+        connector = Connector(log_in)
         closing.push_async_callback(connector.close)
         make = partial(LazyClerk, connector)
         found = connector.stand_in(book)
     else:
-        found = await log_in(retry=again)
+        found = await log_in()
     transport = found.transport
     closing.push_async_callback(transport.close)
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
@@ -338,15 +370,32 @@ async def connected(
         rng=rng,
         timeout=timeout,
         cluster=found.cluster,
-        nodes=lambda: controller.endpoints,
+        nodes=(lambda: controller.endpoints) if store is None else None,
         new_transport=found.new_transport,
         clock=awake_or_asleep,
     )
     closing.push_async_callback(internals_of(clerk).stop)
+    if store is not None:
+        internals_of(clerk).set_compactor(partial(store.compact, transport))
     try:
         yield clerk
     finally:
         await run_shielded(closing.aclose())
+
+
+def _credentials_for(
+    addresses: Sequence[str], tls: "TlsFiles | None", login: "Login | None"
+) -> "tuple[Tls | None, Login | None]":
+    """Load the TLS files, and check that the login may be sent to these addresses."""
+    with fork_safe():
+        from shardkv.client import credentials
+        from shardkv.settings import env
+
+    client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
+    login = login or credentials.login_from_environment(env.environment())
+    if login is not None:
+        login.check(addresses, client_tls)
+    return client_tls, login
 
 
 async def _log_in(

@@ -13,6 +13,7 @@ from raft import file_checks
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
+from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -72,12 +73,12 @@ def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
         try:
             found[values.address(item.strip())] = None
         except ValueError as error:
-            raise ConfigError(f"{source}: {quoted(item)} {error}") from error
+            raise ConfigError(f"{source}: {quoted(item)} {error}{directory_hint(item)}") from error
     return tuple(found)
 
 
 def find_endpoints(argument: str) -> tuple[str, ...]:
-    """Return the client addresses of the cluster's nodes.
+    """Return the client addresses of the cluster's nodes, or the directory of a local store.
 
     The sources, in order of precedence, are SHARDKV_ENDPOINTS, the cluster file in ./data,
     SHARDKV_SEEDS, and node directories under the current directory.
@@ -88,6 +89,8 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
     Raises:
         ConfigError: No address was found, one is invalid, or the cluster file is inaccessible.
     """
+    if (directory := named_directory(env.environment().get(ENDPOINTS_VARIABLE))) is not None:
+        return (str(directory),)
     if ENDPOINTS_VARIABLE in env.environment():
         # Strip any credentials (see `find_login`), which must never appear in a message.
         nodes = env.environment()[ENDPOINTS_VARIABLE].rpartition("@")[2]
@@ -162,6 +165,8 @@ def connect_arguments(
             "cannot read the cluster's files in the current directory without the full shardkv "
             f"package; pass endpoints to connect() or set {ENDPOINTS_VARIABLE}"
         ) from error
+    if named_directory(endpoints) is not None:
+        check_no_credentials(tls, login)
     login = login or find_login()
     if clear_login:
         login = replace(login, allow_cleartext=True)

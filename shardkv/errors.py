@@ -676,8 +676,10 @@ class StoreInUse(ShardKVError):
         path: The store's directory.
     """
 
-    def __init__(self, path: str) -> None:
-        super().__init__(f"{path} is in use: the store is already open in this or another process")
+    def __init__(
+        self, path: str, reason: str = "the store is already open in this or another process"
+    ) -> None:
+        super().__init__(f"{path} is in use: {reason}")
         self.path = path
 
 

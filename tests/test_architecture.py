@@ -42,7 +42,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "lupa": ("shardkv/redis/commands/lua.py",),
     "fsspec": ("shardkv/filesystem.py", "shardkv/cluster/backup/history/remote.py"),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
-    "uvloop": ("shardkv/process/run.py",),
+    "uvloop": ("shardkv/process/event_loop.py",),
     "socket": (
         "labrpc/grpc/*",
         "labrpc/system/sockets.py",
@@ -109,6 +109,7 @@ NOT_SIMULATED: Final = (
     "shardkv/redis/script_process.py",
     "shardkv/node/embedded.py",
     "shardkv/node/open_files.py",
+    "shardkv/node/shared/*",
     "simulator/cli.py",
     "simulator/applications/*",
     "labs/__main__.py",
@@ -311,7 +312,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 120), ("*", 175)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 122), ("*", 177)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

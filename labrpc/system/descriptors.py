@@ -26,6 +26,11 @@ def open_descriptors() -> list[int]:
     return list(map(int, os.listdir(_OWN_DESCRIPTORS)))  # noqa: PTH208 - only the names are needed
 
 
+def close_inherited(*, above: int) -> None:
+    """Close every descriptor with a higher number. Call this first in a new process."""
+    os.closerange(above + 1, max(open_descriptors()) + 1)
+
+
 def descriptors_of(file: Path) -> list[int]:
     """Return the descriptors with which this process has a file open, as far as it can tell."""
     try:

@@ -5,7 +5,9 @@ import os
 import select
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 UNIX_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
@@ -30,6 +32,40 @@ def unix_family() -> socket.AddressFamily:
     if family is None:
         raise OSError(errno.EAFNOSUPPORT, "Unix sockets are not available on this system")
     return family
+
+
+def connect_unix(path: Path) -> socket.socket:
+    """Return a non-blocking connection to a Unix socket, however long its path is.
+
+    Raises:
+        OSError: Nothing listens there, or, as `BlockingIOError`, the backlog is full.
+    """
+    with ExitStack() as on_failure, _short_name(path) as name:
+        connection = on_failure.enter_context(socket.socket(unix_family()))
+        connection.setblocking(False)
+        connection.connect(name)
+        on_failure.pop_all()
+    return connection
+
+
+@contextmanager
+def _short_name(path: Path) -> Iterator[str]:
+    """Yield a name for a file that fits in `sockaddr_un`."""
+    if len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX:
+        yield str(path)
+    elif sys.platform == "linux":
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{directory}/{path.name}"
+        finally:
+            os.close(directory)
+    else:
+        import tempfile  # It is slow to import.
+
+        with tempfile.TemporaryDirectory(dir="/tmp") as private:
+            link = Path(private, "socket")
+            link.symlink_to(path)
+            yield str(link)
 
 
 def error_text(error: OSError) -> str:

@@ -99,11 +99,12 @@ def register_lock(handle: int) -> None:
     _lock_fds.add(handle)
 
 
-def release_lock(handle: int) -> None:
+def release_lock(handle: int, *, unlock: bool = True) -> None:
     """Unlock and close a descriptor. This is a no-op in a forked child, which has closed it."""
     if handle in _lock_fds:
         _lock_fds.remove(handle)
-        fcntl.flock(handle, fcntl.LOCK_UN)  # closing is not enough; a new child may share the file
+        if unlock:  # Closing is not enough, because a new child may share the file.
+            fcntl.flock(handle, fcntl.LOCK_UN)
         os.close(handle)
 
 

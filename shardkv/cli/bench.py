@@ -354,7 +354,7 @@ def bench(
 
 def _run(work: Coroutine[Any, Any, Measurements]) -> Measurements:
     """Run a coroutine on the same event loop implementation that nodes use."""
-    from shardkv.process.run import loop_factory
+    from shardkv.process.event_loop import loop_factory
 
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:

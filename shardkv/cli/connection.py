@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc.client.discovery import ClusterInfo
@@ -35,6 +35,9 @@ from shardkv.settings.tls import TlsFiles
 from shardkv.settings.values import OFF, ConfigError, is_off
 
 T = TypeVar("T", bound=tuple[Any, ...])
+
+LOCAL_COMMANDS: Final = frozenset({"backup", "lock", "cli"})
+"""The callers that work on a local store. The others manage nodes or users, which it lacks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +160,10 @@ async def connect_cluster(
     Args:
         login: Credentials to use instead of those in the request.
     """
+    if name in LOCAL_COMMANDS and request.as_node is None and (directory := request.directory()):
+        async with _connect_local(directory, name) as local:
+            yield local
+        return
     if request.as_node is not None:
         caller = _node_credentials(request, request.as_node)
     else:
@@ -195,6 +202,20 @@ async def connect_cluster(
         raise
     finally:
         await transport.close()
+
+
+@asynccontextmanager
+async def _connect_local(directory: Path, name: str) -> AsyncIterator[ClusterConnection]:
+    from shardkv.node.shared.client import SharedStore
+
+    store = SharedStore(directory)
+    cluster, new_transport = await store.attach(name)
+    transport = new_transport()
+    try:
+        yield ClusterConnection(transport, (store.ADDRESS,), cluster)
+    finally:
+        await transport.close()
+        store.detach()
 
 
 @asynccontextmanager

@@ -48,7 +48,7 @@ from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.limits import VALUE_BYTES_MAX
-from shardkv.process.run import loop_factory
+from shardkv.process.event_loop import loop_factory
 from shardkv.process.up import START_SECONDS
 from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
 from shardkv.routing import SlotRouting

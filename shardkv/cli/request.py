@@ -39,6 +39,7 @@ from shardkv.consistency import ALL
 from shardkv.errors import Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
+from shardkv.util.directory_endpoint import check_no_credentials, named_directory
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -137,6 +138,21 @@ class Request:
         """How long to wait for an unknown node, which may be starting or misspelled."""
         return self.timeout if self.retries_connect else REGISTRATION_SECONDS
 
+    def directory(self) -> Path | None:
+        """Return the directory of the local store that the endpoints name, if they do."""
+        text = self.endpoints
+        directory = named_directory(
+            env.environment().get(ENDPOINTS_VARIABLE) if text is None else text
+        )
+        if directory is not None:
+            check_no_credentials(self.token_file, *self.given_tls)
+        return directory
+
+    def targets(self) -> tuple[str, ...]:
+        """Like `addresses`, but for commands that also work on a local store."""
+        directory = self.directory()
+        return self.addresses() if directory is None else (str(directory),)
+
     def addresses(self) -> tuple[str, ...]:
         """Return the client addresses of the cluster's nodes.
 
@@ -145,6 +161,11 @@ class Request:
         Raises:
             ConfigError: No address was found, or one is invalid.
         """
+        if (directory := self.directory()) is not None:
+            raise ConfigError(
+                f"this command needs a cluster, but the endpoint {directory} is a directory; run "
+                "the store with `shardkv node --data`, and pass that node's address"
+            )
         if self.endpoints is not None:
             return parse_endpoints(self.endpoints, "--endpoints")
         return find_endpoints("--endpoints")
@@ -159,8 +180,12 @@ class Request:
 
         given = zip(TLS_KEYS, self.given_tls, strict=True)
         variables = {env.variable(key): text for key, text in given if text is not None}
-        if self.endpoints is not None or ENDPOINTS_VARIABLE not in env.environment():
-            variables[ENDPOINTS_VARIABLE] = ",".join(self.addresses())
+        if (
+            self.endpoints is not None
+            or ENDPOINTS_VARIABLE not in env.environment()
+            or self.directory()
+        ):
+            variables[ENDPOINTS_VARIABLE] = ",".join(self.targets())
         if self.token_file is not None:
             file = secret_files.path_of(self.token_file, "--token-file")
             variables[TOKEN_FILE] = str(file.absolute())
@@ -175,7 +200,7 @@ class Request:
         """
         from shardkv import aio
 
-        addresses = self.addresses()
+        addresses = self.targets()
         try:
             async with aio.connected(
                 addresses, self.timeout, self.tls(), again=self.retries_connect, login=self.login()
@@ -318,7 +343,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
             "--endpoints",
             "--server",
             metavar="HOST:PORT,...",
-            help=f"Client addresses of cluster nodes (env: {ENDPOINTS_VARIABLE}).",
+            help=f"Nodes' client addresses, or a local ./store (env: {ENDPOINTS_VARIABLE}).",
         )
         @click.option(
             "--timeout",

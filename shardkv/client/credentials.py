@@ -41,6 +41,7 @@ from shardkv.protocol.access import WHO_AM_I, Identity
 from shardkv.settings import secret_files
 from shardkv.settings.env import carriage_return_hint
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
+from shardkv.util.directory_endpoint import named_directory
 from shardkv.util.lazy_import import fork_safe
 from shardkv.util.pem import has_token
 
@@ -323,7 +324,7 @@ def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | Non
     logins = {each.rpartition("@")[0] for each in texts if isinstance(each, str) and "@" in each}
     secret = ""
     try:
-        if not logins:
+        if not logins or named_directory(endpoints) is not None:
             return None, endpoints
         name, _, secret = logins.pop().partition(":")
         name, secret = unquote(name), unquote(secret)

@@ -47,6 +47,15 @@ class Connection(NamedTuple):
     new_transport: Callable[[], Transport]
 
 
+def check_not_simulated() -> None:
+    """Keep a child process of a simulated test from connecting to a real store."""
+    if CHILD_VARIABLE in environment():
+        raise InvalidArgument(
+            f"a child process of a shardkv_sim test ({CHILD_VARIABLE} is set) must not connect to "
+            "a real cluster; pass its function to shardkv_sim.run instead"
+        )
+
+
 async def find_cluster(
     addresses: Sequence[str], *, timeout: float, tls: Tls | None = None, retry: bool = True
 ) -> ClusterInfo:
@@ -61,11 +70,7 @@ async def find_cluster(
         Unavailable: No address responded in time. The message gives the reason for each.
         ClusterMismatch: Two addresses belong to different clusters.
     """
-    if CHILD_VARIABLE in environment():
-        raise InvalidArgument(
-            f"a child process of a shardkv_sim test ({CHILD_VARIABLE} is set) must not connect to "
-            "a real cluster; pass its function to shardkv_sim.run instead"
-        )
+    check_not_simulated()
     loop = asyncio.get_running_loop()
     until, full_until = loop.time() + timeout, loop.time() + FULL_PORT_SECONDS
     found: dict[str, ClusterInfo] = {}

@@ -3,3 +3,4 @@
 from typing import Final
 
 CLUSTER_FILE: Final = "cluster.yaml"
+LOG_DATABASE: Final = "log"

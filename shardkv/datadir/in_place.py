@@ -14,18 +14,13 @@ So a store is never opened half-built, and nothing that could have been opened i
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from labrpc.system.durability import sync_directory
 from raft import file_checks
 from raft.disk.leveldb_binding import binding
-from shardkv.datadir import location_check, node_directory
+from shardkv.datadir import location_check, node_directory, shared_files
 from shardkv.datadir.node_directory import READY_DIRECTORY, TEMP_SUFFIX
-
-PLACEHOLDERS: Final = frozenset(
-    {".gitkeep", ".keep", ".gitignore", ".DS_Store", "Thumbs.db", "desktop.ini", "lost+found"}
-)
-"""Entries that tools and file systems put into an empty directory. They are left alone."""
+from shardkv.datadir.store_path import PLACEHOLDERS, prepare_directory
 
 
 def ensure_created(directory: Path, *, cluster: bytes, settings: Mapping[str, object]) -> None:
@@ -38,9 +33,7 @@ def ensure_created(directory: Path, *, cluster: bytes, settings: Mapping[str, ob
     """
     binding()
     with location_check.as_data_unusable(directory):
-        if not file_checks.is_dir(directory):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            sync_directory(directory.parent)
+        prepare_directory(directory)
         with node_directory.creation_lock(directory):
             if node_directory.exists(directory):
                 return
@@ -51,7 +44,7 @@ def ensure_created(directory: Path, *, cluster: bytes, settings: Mapping[str, ob
 
 def _build(directory: Path, cluster: bytes, settings: Mapping[str, object]) -> None:
     temp = directory / TEMP_SUFFIX
-    ignored = {*PLACEHOLDERS, temp.name}
+    ignored = {*PLACEHOLDERS, shared_files.DIRECTORY, temp.name}
     node_directory.check_empty(directory, ignored)
     if file_checks.exists(temp):
         shutil.rmtree(temp)

@@ -16,6 +16,7 @@
     restarts              the number of recent restarts; may be lost
     founder               empty; exists if the cluster ID was generated here (`shardkv auto`)
     new                   empty; exists until the node gets its first replica
+    .shardkv-shared/      the socket and locks of a shared store (`shared_files.py`); may be lost
 
 The directory is created under a temporary name and then renamed, so it is complete if it exists.
 `in_place.py` gives an embedded store the same guarantee.
@@ -53,7 +54,15 @@ from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable
 from raft.types import NodeId
-from shardkv.datadir import access_file, cluster_file, location_check, node_secret, shard_count
+from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
+from shardkv.datadir import (
+    access_file,
+    cluster_file,
+    location_check,
+    node_secret,
+    shard_count,
+    shared_files,
+)
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
 from shardkv.datadir.stored_level import check_levels
@@ -77,7 +86,6 @@ RESTARTS_SECONDS: Final = 3600.0
 """The restart counter is reset if the previous start was at least this long ago."""
 BOOTSTRAP_NODE_FILE: Final = "founder"
 NEW_FILE: Final = "new"
-LOG_DATABASE: Final = "log"
 DATA_DATABASE: Final = "data"
 LAST_KEY: Final = b"\xff" * 32
 """A key above all stored keys, which start with an ASCII letter."""
@@ -363,11 +371,18 @@ def load_endpoints(directory: Path) -> list[str]:
     return found
 
 
+class SharedNodeInUse(DataInUse):
+    """The directory is a shared embedded store that has clients."""
+
+
 class NodeLock:
     """An exclusive lock on a node's directory. The OS releases it when the process exits."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, takes_over: bool = True) -> None:
         """Acquire the lock.
+
+        Args:
+            takes_over: Whether to stop the node of a shared store if it has no clients.
 
         Raises:
             DataUnusable: The directory contains no node. Nothing is created.
@@ -383,6 +398,18 @@ class NodeLock:
                 f"{directory}: not initialized; run `shardkv init --data DIR --node NAME --join "
                 "ADDRESS` to join a running cluster, or `shardkv up` to create a cluster"
             )
+        try:
+            self._acquire(directory)
+        except DataInUse:
+            if not takes_over:
+                raise
+            if not shared_files.stop_idle_node(directory):
+                raise SharedNodeInUse(
+                    f"{directory}: in use as a shared store; stop the programs that have it open"
+                ) from None
+            self._acquire(directory)
+
+    def _acquire(self, directory: Path) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         with location_check.as_data_unusable(directory):
             self._handle = os.open(directory / LOCK_FILE, flags, 0o600)

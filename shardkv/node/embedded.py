@@ -23,7 +23,6 @@ import raft.errors
 from labrpc.clock import is_frozen
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
-from raft import file_checks
 from raft.core.config import RaftConfig
 from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
@@ -42,10 +41,12 @@ from shardkv.client.internals import internals_of
 from shardkv.datadir import in_place, node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
+from shardkv.datadir.store_path import check_shard_range, check_shards
+from shardkv.datadir.store_path import directory_of as directory_of
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.node_services import NodeServices, always
-from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
+from shardkv.limits import SHARDS_DEFAULT
 from shardkv.node.assembly import GroupServices
 from shardkv.node.compaction import Compactor, compact_embedded
 from shardkv.node.embedded_client import EmbeddedClerk
@@ -59,8 +60,6 @@ log = logging.getLogger("shardkv.embedded")
 
 NODE: Final = NodeId("embedded")
 """The node name of an embedded store. A directory with any other node name is rejected."""
-MEMORY: Final = ":memory:"
-"""The path that selects an in-memory store, as in SQLite."""
 MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
 """An in-memory store keeps its Raft log short: flushes are free, and there are no followers."""
 GROUP: Final = GroupId(1)
@@ -76,13 +75,33 @@ RESTORE_ADVICE: Final = (
 )
 
 
+class EmbeddedNode(NamedTuple):
+    """A running embedded node, and its client within this process."""
+
+    clerk: Clerk
+    cluster: bytes
+    assembly: GroupServices
+    transport: InprocTransport
+    has_failed: Callable[[], bool]
+
+
 @asynccontextmanager
 async def open_store(
+    path: str | PathLike[str] | None, *, shards: int | None = None, timeout: float = TIMEOUT_SECONDS
+) -> AsyncIterator[Clerk]:
+    """Open a store for this process alone, and yield its client. See `open_node`."""
+    async with open_node(path, shards=shards, timeout=timeout) as node:
+        yield node.clerk
+
+
+@asynccontextmanager
+async def open_node(
     path: str | PathLike[str] | None,
     *,
     shards: int | None = None,
     timeout: float = TIMEOUT_SECONDS,
-) -> AsyncIterator[Clerk]:
+    is_shared: bool = False,
+) -> AsyncIterator[EmbeddedNode]:
     """Open the store in a directory, creating it if the directory is missing or empty.
 
     While the disk has no more free space than is needed to reopen the store, writes raise
@@ -94,6 +113,7 @@ async def open_store(
         shards: The number of shards of a new store (default 64). For an existing store, it must
             match the number that the store was created with.
         timeout: The default timeout of an operation, in seconds.
+        is_shared: Whether this process is the node of a shared store (`shared/`).
 
     Raises:
         StoreInUse: The store is already open, in this process or another one.
@@ -102,8 +122,7 @@ async def open_store(
         InvalidArgument: The number of shards is out of range or does not match the store.
         ImportError: The store is on disk, and no LevelDB binding is installed.
     """
-    if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
-        raise InvalidArgument(f"shards must be between 1 and {SHARDS_MAX}, not {shards!r:.40}")
+    check_shard_range(shards)
     if is_frozen(asyncio.get_running_loop()):
         raise InvalidArgument(
             "cannot open a store because the event loop's clock is frozen, so its timers never "
@@ -113,65 +132,18 @@ async def open_store(
         opening = (
             _open_in_memory(shards, timeout)
             if path is None
-            else _open_on_disk(Path(path), shards, timeout)
+            else _open_on_disk(Path(path), shards, timeout, is_shared)
         )
-        async with opening as clerk:
-            yield clerk
+        async with opening as node:
+            yield node
     except (raft.errors.DataUnusable, table.ConfigError) as error:
         raise DataUnusable(_storage_error_message(error)) from error
     except BindingMissing as error:
         raise ImportError(str(error)) from error
 
 
-def directory_of(path: str | PathLike[str]) -> Path | None:
-    """Return the absolute directory that a path names, or None if it asks for an in-memory store.
-
-    Before 0.4.0, `:memory:` was an ordinary directory name. A non-empty directory of that name
-    therefore takes precedence, so that its owner never gets an empty store in its place.
-    """
-    if os.fspath(path) != MEMORY:
-        return _expand_home(path).absolute()  # The working directory may change later.
-    try:
-        if not file_checks.is_dir(MEMORY):
-            return None
-    except PermissionError:  # An in-memory store must work in an inaccessible working directory.
-        return None
-    except OSError as error:
-        raise DataUnusable(f"./{MEMORY}: cannot be read: {error.strerror}") from error
-    if os.access(MEMORY, os.R_OK) and not any(Path(MEMORY).iterdir()):
-        return None
-    directory = Path(MEMORY).absolute()
-    log.warning(
-        "opening the existing directory %s, so this store is on disk and not in memory. Move or "
-        "delete the directory to get an in-memory store, or open './%s' to keep using it",
-        directory,
-        MEMORY,
-    )
-    return directory
-
-
-def _expand_home(path: str | PathLike[str]) -> Path:
-    """Expand a leading `~`, unless a version before 0.8.0 has created a store under that name."""
-    literal = Path(path)
-    expanded = Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib would expand `./~` too
-    if expanded == literal or not os.access(".", os.X_OK):
-        return expanded
-    try:
-        if not node_directory.exists(literal):
-            return expanded
-    except raft.errors.DataUnusable as error:
-        raise DataUnusable(str(error)) from error
-    log.warning(
-        "opening the existing store %s instead of %s. Move it there, or open './%s' to keep it",
-        literal.absolute(),
-        expanded,
-        literal,
-    )
-    return literal
-
-
 @asynccontextmanager
-async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[EmbeddedNode]:
     identity = NodeIdentity(secrets.token_bytes(16), NODE)
     log_store = await LogStore.create(MemoryDisk(), (MemorySlot(), MemorySlot()), identity)
     closing = AsyncExitStack()
@@ -184,9 +156,9 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[C
             shards or SHARDS_DEFAULT,
             compaction=MEMORY_COMPACTION,
         )
-        clerk = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
-        internals_of(clerk).set_compactor(partial(compact_embedded, None))
-        yield clerk
+        node = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
+        internals_of(node.clerk).set_compactor(partial(compact_embedded, None))
+        yield node
     finally:
         await run_shielded(closing.aclose())
 
@@ -199,18 +171,37 @@ def _storage_error_message(error: BaseException) -> str:
 
 @asynccontextmanager
 async def _open_on_disk(
-    directory: Path, shards: int | None, timeout: float
-) -> AsyncIterator[Clerk]:
+    directory: Path, shards: int | None, timeout: float, is_shared: bool
+) -> AsyncIterator[EmbeddedNode]:
     async with AsyncExitStack() as stack:
         try:
             if not node_directory.exists(directory):
                 loop = asyncio.get_running_loop()
                 await loop.run_in_executor(None, _create_directory, directory, shards)
-            stack.callback(node_directory.NodeLock(directory).release)
-            clerk = await stack.enter_async_context(_open_locked(directory, shards, timeout))
+            stack.callback(node_directory.NodeLock(directory, takes_over=not is_shared).release)
+            node = await stack.enter_async_context(
+                _open_locked(directory, shards, timeout, is_shared)
+            )
         except DataInUse as error:  # The directory and each database have their own locks.
-            raise StoreInUse(os.fspath(directory)) from error
-        yield clerk
+            raise _in_use_error(directory, error) from error
+        yield node
+
+
+def _in_use_error(directory: Path, error: DataInUse) -> StoreInUse:
+    """Return an error that names the store's holder and the remedy."""
+    try:
+        pid = node_directory.running_pid(directory)
+    except DataInUse:
+        pid = None
+    holder = {None: "another process", os.getpid(): "this process"}.get(pid, f"process {pid}")
+    if isinstance(error, node_directory.SharedNodeInUse):
+        reason = f"{holder} serves it as a shared store. Open it with shared=True too"
+    else:
+        reason = (
+            f"the store is already open in {holder}. Close it there, or pass shared=True to every "
+            "shardkv.open of it"
+        )
+    return StoreInUse(os.fspath(directory), reason)
 
 
 def _create_directory(directory: Path, shards: int | None) -> None:
@@ -220,7 +211,9 @@ def _create_directory(directory: Path, shards: int | None) -> None:
 
 
 @asynccontextmanager
-async def _open_locked(directory: Path, shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+async def _open_locked(
+    directory: Path, shards: int | None, timeout: float, is_shared: bool
+) -> AsyncIterator[EmbeddedNode]:
     identity = node_directory.identity(directory)
     if identity.node != NODE:
         raise DataUnusable(
@@ -228,7 +221,7 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
             "`shardkv node`, or open another directory"
         )
     settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
-    _check_shards(directory, shards, shard_count.read_saved(directory))
+    check_shards(directory, shards, shard_count.read_saved(directory))
     failures = _StorageFailureHandler()
     closing = AsyncExitStack()  # closes in reverse order
     try:
@@ -245,15 +238,21 @@ async def _open_locked(directory: Path, shards: int | None, timeout: float) -> A
             clock = asyncio.get_running_loop().time
             has_disk_space = ReopenReserve(directory, lambda: disk_usage(directory), clock)
             storage = _Storage(
-                identity, databases.log_store, databases.data_disk, nshards, has_disk_space
+                identity,
+                databases.log_store,
+                databases.data_disk,
+                nshards,
+                has_disk_space,
+                is_shared=is_shared,
             )
-            clerk = await _start_node(storage, timeout, failures, closing)
+            node = await _start_node(storage, timeout, failures, closing)
             assert failures.host is not None
             compactor = Compactor.of(failures.host, databases)
             closing.push_async_callback(compactor.close)
+            compactor.serve(node.transport)
             compactor.start()
-            internals_of(clerk).set_compactor(partial(compact_embedded, compactor))
-        yield clerk
+            internals_of(node.clerk).set_compactor(partial(compact_embedded, compactor))
+        yield node
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
 
@@ -268,12 +267,14 @@ class _Storage(NamedTuple):
     has_disk_space: Callable[[], bool] = always
     """Returns whether there is enough free space for writes."""
     compaction: CompactionConfig = CompactionConfig()
+    is_shared: bool = False
+    """Whether clients may have outlived the previous node, and will retry their writes."""
 
 
 async def _start_node(
     storage: _Storage, timeout: float, failures: "_StorageFailureHandler", closing: AsyncExitStack
-) -> Clerk:
-    """Start the node and return its client. `closing` receives the callbacks that stop them."""
+) -> EmbeddedNode:
+    """Start the node and its client. `closing` receives the callbacks that stop them."""
     transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
     host = failures.host = _create_host(storage, transport, rng)
     closing.callback(host.stop, "the store was closed")
@@ -299,7 +300,8 @@ async def _start_node(
     closing.push_async_callback(group.server.key_expirer.record_time)
     closing.push_async_callback(group.sessions.record_ages)
     await group.server.key_expirer.expire_all_due(STARTUP_EXPIRY_SECONDS)
-    await group.sessions.expire_all()
+    if not storage.is_shared:
+        await group.sessions.expire_all()
     disk, cluster = storage.data_disk, storage.identity.cluster
     reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
     closing.callback(reads.close)
@@ -308,7 +310,7 @@ async def _start_node(
     )
     closing.push_async_callback(internals_of(clerk).stop)
     closing.push_async_callback(failures.wait_closed)
-    return clerk
+    return EmbeddedNode(clerk, cluster, assembly, transport, failures.has_failed)
 
 
 class _StorageFailureHandler:
@@ -336,6 +338,9 @@ class _StorageFailureHandler:
             closed = Closed("the store is closed because its storage failed; see the log")
             self._closing.append(self._loop.create_task(internals_of(self.clerk).stop(closed)))
 
+    def has_failed(self) -> bool:
+        return bool(self._closing)
+
     async def wait_closed(self) -> None:
         """Wait until the shutdown started by `on_failure` has finished."""
         await asyncio.gather(*self._closing)
@@ -359,7 +364,7 @@ async def _count_shards(
     """Return the store's number of shards. Raise `InvalidArgument` if it is not `requested`."""
     log_store, data_disk = databases.log_store, databases.data_disk
     counted = await shard_count.determine(directory, settings, log_store, data_disk)
-    _check_shards(directory, requested, counted.nshards)
+    check_shards(directory, requested, counted.nshards)
     if not counted.certain:  # there is no other node to confirm it
         shard_count.save(directory, counted.nshards)
     return counted.nshards
@@ -390,11 +395,6 @@ async def _bootstrap_groups(host: Host) -> None:
         if gid not in known:
             uuid = GroupUuid(secrets.token_bytes(16))
             await host.bootstrap_group(gid, uuid, secrets.randbits(63))
-
-
-def _check_shards(directory: Path, requested: int | None, nshards: int | None) -> None:
-    if None not in (requested, nshards) and requested != nshards:
-        raise InvalidArgument(f"{directory} was created with {nshards} shards, not {requested}")
 
 
 async def _raise_feature_level(server: GroupServer) -> None:

@@ -61,8 +61,8 @@ from shardkv.process.cluster_formation import (
     next_for_bootstrap_node,
     next_for_new_node,
 )
+from shardkv.process.event_loop import loop_factory
 from shardkv.process.node_auth import load_tls, run_in_thread, transport_as_node
-from shardkv.process.run import loop_factory
 from shardkv.process.run import run as run_node
 from shardkv.process.startup import restore_sigterm
 from shardkv.process.status import http_address

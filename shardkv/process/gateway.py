@@ -30,7 +30,8 @@ from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
 from shardkv.node.auth.node_tls import reloading_context
-from shardkv.process.run import loop_factory, tune_garbage_collector, watch_lifeline
+from shardkv.process.event_loop import loop_factory, tune_garbage_collector
+from shardkv.process.run import watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway

@@ -6,7 +6,6 @@ reading its promise file (4 if it differs).
 """
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -23,6 +22,7 @@ from shardkv import __version__
 from shardkv.datadir import node_directory, shard_count
 from shardkv.process import logs, restored
 from shardkv.process.checks import check_identity, check_resources
+from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.process.node import Node
 from shardkv.settings import sources
 from shardkv.settings.shared import with_override_warnings
@@ -33,12 +33,6 @@ log = logging.getLogger("shardkv.node")
 
 CLOSE_SECONDS: Final = 4.0
 """The shutdown timeout. Aborting a shutdown is safe."""
-GC_THRESHOLDS: Final = (20_000, 10, 10)
-"""The garbage collector's thresholds.
-
-A node allocates hundreds of tuples per frame but creates few reference cycles. With Python's
-default of 700, collection took a fifteenth of an idle node's time.
-"""
 
 BackgroundWork = Callable[[NodeConfig], Awaitable[None]]
 
@@ -251,19 +245,3 @@ def watch_lifeline(
 
     os.set_blocking(lifeline, False)
     loop.add_reader(lifeline, readable)
-
-
-def tune_garbage_collector() -> None:
-    """Make garbage collection cheaper for a server process that has finished starting."""
-    gc.collect()
-    gc.freeze()  # Exclude long-lived objects from future collections.
-    gc.set_threshold(*GC_THRESHOLDS)
-
-
-def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return uvloop's factory if installed, since it about doubles message throughput."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop
-    return uvloop.new_event_loop

@@ -25,7 +25,7 @@ from shardkv.protocol import backup as backups
 from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
-from shardkv.protocol.locks import LISTED_LOCKS_MAX, LOCKS, Locks
+from shardkv.protocol.locks import LOCKS, Locks, summarize_locks
 from shardkv.protocol.monitoring import DISK, NodeDisk
 from shardkv.settings import values
 from shardkv.settings.backup_settings import settings_for_backup
@@ -177,8 +177,7 @@ class StatusReporter:
         """Return the locks of the groups that this node leads."""
         replicas = self.components.replicas
         groups = replicas.assembly.locks().values() if replicas is not None else ()
-        held = sorted(lock for locks in groups for lock in locks)
-        return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:LISTED_LOCKS_MAX]))
+        return summarize_locks(groups)
 
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(

@@ -16,6 +16,7 @@ first, or after `wait_ms`. Older nodes do not implement these methods. In that c
 the response is UNKNOWN, the caller must list the keys instead.
 """
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -108,3 +109,9 @@ def _queue_status(status: Status, queue_status: Any) -> QueueStatus:
 
 
 decode_queue_status: Final = message(_queue_status, decode_status, lambda status: status)
+
+
+def summarize_locks(groups: Iterable[Iterable[LockInfo]]) -> Locks:
+    """Return a node's report on the locks of the groups that it leads."""
+    held = sorted(lock for locks in groups for lock in locks)
+    return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:LISTED_LOCKS_MAX]))

@@ -5,7 +5,8 @@ from typing import Final
 from labrpc.system.support import register_at_fork
 
 FORKED_MESSAGE: Final = (
-    "a store can be used only by the process that opened it; open a separate one in each process"
+    "a store can be used only by the process that opened it; open a separate one in each "
+    "process, with shared=True if it is an embedded store"
 )
 
 _forks = 0

@@ -34,7 +34,7 @@ _importing: Final[list[int]] = []  # One thread ID for each `fork_safe` block in
 
 @contextmanager
 def fork_safe() -> Iterator[None]:
-    """Make forks in other threads wait for the imports in this block."""
+    """Make forks in other threads wait for this block, which imports or handles descriptors."""
     thread = threading.get_ident()
     with _gate:
         _importing.append(thread)

@@ -20,6 +20,7 @@ PORTABLE = {
         register_at_fork rename replace scandir sep set_blocking set_inheritable setpgid
         setpriority stat stat_result statvfs strerror truncate umask unlink urandom utime wait4
         waitpid waitstatus_to_exitcode walk write putenv
+        POSIX_SPAWN_DUP2 __file__ fchdir fchown initgroups setgid setgroups setuid
     """,
     "socket": """
         AF_INET AF_INET6 AF_UNIX AF_UNSPEC AI_PASSIVE EAI_NONAME IPPROTO_IPV6 IPPROTO_TCP

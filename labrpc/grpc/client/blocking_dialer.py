@@ -1,14 +1,17 @@
 """Opens a `BlockingConnection`: a direct one if possible, and one that speaks gRPC otherwise."""
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.client.blocking import BlockingConnection, ConnectionBroken, connect_socket
 from labrpc.grpc.client.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.client.dialer import UPGRADE_SECONDS, DirectConnector, Stream, StreamOpener
 from labrpc.grpc.direct.direct import DirectConnectFailed
+from labrpc.grpc.resolver import OpenSocket
 from labrpc.limits import HANDSHAKE_SECONDS
 
 
@@ -25,6 +28,8 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
         StreamLost, google.protobuf.message.DecodeError: See `StreamOpener.open`.
         DirectConnectFailed: Neither kind of connection could be established.
     """
+    if opener.open_socket is not None:
+        return await _open_grpc(opener, opener.open_socket), None
     if (connector := opener.direct) is None:
         raise DirectConnectFailed("blocking connections are not used with this address")
     # With `upgrade`, the node reads the stream while its offer is open, so it sees a half-close.
@@ -44,7 +49,8 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
     except BaseException:
         stream.cancel()
         raise
-    return await _open_grpc(opener, connector), None
+    dial = partial(connect_socket, connector.host, int(opener.address.rpartition(":")[2]))
+    return await _open_grpc(opener, dial, connector.context(), connector.host), None
 
 
 async def _open_direct(
@@ -63,12 +69,14 @@ async def _open_direct(
     return connection
 
 
-async def _open_grpc(opener: StreamOpener, connector: DirectConnector) -> BlockingConnection:
+async def _open_grpc(
+    opener: StreamOpener, open_socket: OpenSocket, tls: ssl.SSLContext | None = None, host: str = ""
+) -> BlockingConnection:
     async with _attempt(HANDSHAKE_SECONDS):
-        connected = await connect_socket(connector.host, int(opener.address.rpartition(":")[2]))
+        connected = await open_socket()
         connection = BlockingGrpcConnection(opener.address, connected)
         reply = await connection.handshake(
-            opener.kind.method, opener.hello(additional=True), connector.context(), connector.host
+            opener.kind.method, opener.hello(additional=True), tls, host
         )
     _, connection.peer = opener.check_hello(reply)
     return connection

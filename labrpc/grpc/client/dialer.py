@@ -28,6 +28,7 @@ from labrpc.grpc.direct.direct import (
 )
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.message_stream import MessageStream, UpgradableStream, messages_of
+from labrpc.grpc.resolver import OpenSocket
 from labrpc.grpc.status import call_errors
 from labrpc.limits import HANDSHAKE_SECONDS, KEEPALIVE_TIMEOUT_SECONDS
 from labrpc.transport import Address
@@ -323,6 +324,7 @@ class StreamOpener:
         disconnect: Closes a gRPC connection, given whether its peer is silent. The next stream gets
             a new connection, which resolves the host name again.
         book: Provides the node that is expected at the address.
+        open_socket: Supplies the sockets of blocking connections, if the address is not dialed.
     """
 
     def __init__(
@@ -334,12 +336,14 @@ class StreamOpener:
         direct: DirectConnector | None,
         disconnect: Callable[["grpc.aio.Channel", bool], None],
         book: AddressBook,
+        open_socket: OpenSocket | None = None,
     ) -> None:
         self.address = address
         self.kind, self._identity = kind, identity
         self._connection, self.direct = connection, direct
         self._disconnect = disconnect
         self._book = book
+        self.open_socket = open_socket
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
         # long as any connection object does, and would report late events to a closed event loop.
         self._last_connection: weakref.ref[grpc.aio.Channel] | None = None

@@ -416,10 +416,17 @@ class Channel:
 
     Args:
         tls: Creates the TLS context for a connection, or None for plaintext.
+        open_socket: Supplies plaintext connections. If None, the address is dialed.
     """
 
-    def __init__(self, address: str, tls: Callable[[], ssl.SSLContext] | None) -> None:
+    def __init__(
+        self,
+        address: str,
+        tls: Callable[[], ssl.SSLContext] | None,
+        open_socket: resolver.OpenSocket | None = None,
+    ) -> None:
         self._address, self._tls = address, tls
+        self._open_socket = open_socket
         self._http: _Http2 | None = None
         self._dial_task: asyncio.Task[str] | None = None  # the latest connection attempt
         self._wait_until = 0.0  # event loop time; see `WAIT_SECONDS`
@@ -510,27 +517,34 @@ class Channel:
         host = host.removeprefix("[").removesuffix("]")
 
         async def connect(ip: str) -> _Http2:
-            async with asyncio.timeout(CONNECT_SECONDS):
-                transport, http = await asyncio.get_running_loop().create_connection(
-                    _Http2, ip, int(port), ssl=tls, server_hostname=host if tls else None
-                )
-                try:
-                    await http.ready
-                except BaseException:
-                    transport.abort()
-                    raise
-            return http
+            name = host if tls else None
+            return await _establish(host=ip, port=int(port), ssl=tls, server_hostname=name)
 
         try:
-            tls = self._tls() if self._tls is not None else None
-            self._http = await resolver.first_to_connect(
-                await resolver.resolve(host), connect, lambda http: http.abort(_CLOSED)
-            )
+            if self._open_socket is not None:
+                self._http = await _establish(sock=await self._open_socket())
+            else:
+                tls = self._tls() if self._tls is not None else None
+                self._http = await resolver.first_to_connect(
+                    await resolver.resolve(host), connect, lambda http: http.abort(_CLOSED)
+                )
         except TimeoutError:
             return _TIMED_OUT
         except Exception as error:  # For example, an unknown name or an unusable certificate.
             return _describe_error(error)
         return "the connection was lost"
+
+
+async def _establish(**target: Any) -> _Http2:
+    """Connect as `create_connection` does, and wait for the server's HTTP/2 settings."""
+    async with asyncio.timeout(CONNECT_SECONDS):
+        transport, http = await asyncio.get_running_loop().create_connection(_Http2, **target)
+        try:
+            await http.ready
+        except BaseException:
+            transport.abort()
+            raise
+    return http
 
 
 def _describe_error(error: Exception) -> str:

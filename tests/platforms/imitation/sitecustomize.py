@@ -10,7 +10,6 @@ import fcntl
 import os
 import resource
 import select
-import shutil
 import socket
 import sys
 import time
@@ -70,6 +69,9 @@ def audit(event, arguments):
 
 
 def hide_linux():
+    remove(LINUX_NAMES)
+    import shutil  # It looks for some of those names when it is imported.
+
     real_stat, real_which = os.stat, shutil.which
 
     def stat(path, **options):
@@ -82,7 +84,6 @@ def hide_linux():
     os.stat, shutil.which = stat, which
     for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         supported.add(stat)
-    remove(LINUX_NAMES)
     sys.addaudithook(audit)
 
 

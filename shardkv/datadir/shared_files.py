@@ -1,0 +1,154 @@
+"""The files through which the clients and the node of a shared embedded store find each other.
+
+    .shardkv-shared/    accessible only to the store's owner; locked while a node starts or runs
+        clients/        empty; every client holds a shared lock on it
+        socket          the node's Unix socket
+        node.json       a `NodeInfo`, written before the socket opens
+        node.log        the node's log
+
+None of this is data, and the kernel releases the locks however a process exits. A process that
+holds the clients' lock exclusively has proved that there is no client, which makes the node exit.
+
+Wire format: a client and a node can have different versions, so these names and rules must stay.
+"""
+
+import fcntl
+import json
+import os
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, Self
+
+from raft.disk.process import register_lock, release_lock
+from shardkv.util.lazy_import import fork_safe
+
+DIRECTORY: Final = ".shardkv-shared"
+CLIENTS: Final = "clients"
+SOCKET: Final = "socket"
+INFO: Final = "node.json"
+LOG: Final = "node.log"
+
+POLL_SECONDS: Final = 0.005
+TAKEOVER_SECONDS: Final = 30.0
+_CLIENT_SIGHTINGS: Final = 10
+"""How often a takeover must find clients before it gives up. Another probe looks like one."""
+_OPEN_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class NodeInfo(NamedTuple):
+    """What a node tells its clients before they connect."""
+
+    pid: int
+    cluster: str  # the cluster ID in hexadecimal
+    shards: int
+    version: str
+
+    @classmethod
+    def read(cls, store: Path) -> Self:
+        fields = json.loads((store / DIRECTORY / INFO).read_bytes())
+        return cls(*(fields[name] for name in cls._fields))
+
+    def write(self, store: Path) -> None:
+        temp = store / DIRECTORY / f"{INFO}.new"
+        temp.write_text(json.dumps(self._asdict()))
+        temp.replace(store / DIRECTORY / INFO)
+
+
+class DirectoryLock:
+    """A lock on a directory, which a forked child does not inherit. It starts out unlocked."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._process = os.getpid()
+        with fork_safe():
+            self.descriptor = os.open(path, _OPEN_FLAGS)
+            register_lock(self.descriptor)
+
+    @classmethod
+    def of_node(cls, store: Path) -> Self:
+        return cls(store / DIRECTORY)
+
+    @classmethod
+    def of_clients(cls, store: Path) -> Self:
+        return cls(store / DIRECTORY / CLIENTS)
+
+    def try_shared(self) -> bool:
+        return self._try(fcntl.LOCK_SH)
+
+    def try_exclusive(self) -> bool:
+        return self._try(fcntl.LOCK_EX)
+
+    def _try(self, kind: int) -> bool:
+        try:
+            fcntl.flock(self.descriptor, kind | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    def unlock(self) -> None:
+        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+
+    def is_exclusive_elsewhere(self) -> bool:
+        """Return whether the lock has an exclusive holder. This object must not hold it."""
+        is_exclusive = not self.try_shared()
+        self.unlock()
+        return is_exclusive
+
+    def is_in_place(self) -> bool:
+        """Return whether the directory has been neither deleted nor moved."""
+        try:
+            return os.path.samestat(os.fstat(self.descriptor), self._path.stat())
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
+    def close(self, *, unlock: bool = True) -> None:
+        """Close the descriptor. Without `unlock`, a child that was given it keeps the lock."""
+        if os.getpid() == self._process:  # In a forked child, the number may be another lock's.
+            with fork_safe():
+                release_lock(self.descriptor, unlock=unlock)
+
+
+def create(store: Path, uid: int, gid: int) -> None:
+    """Create the directories if they are missing, and make them private to the store's owner.
+
+    Raises:
+        OSError: That failed, for example because they belong to another user.
+    """
+    parent = os.open(store, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        for name in (DIRECTORY, CLIENTS):
+            with suppress(FileExistsError):
+                os.mkdir(name, 0o700, dir_fd=parent)
+            # Root must not follow a link that the owner has put there.
+            child = os.open(name, _OPEN_FLAGS, dir_fd=parent)
+            os.close(parent)
+            parent = child
+            if os.fstat(child).st_uid != uid:
+                os.fchown(child, uid, gid)
+            os.fchmod(child, 0o700)  # `chmod -R` or a copy may have widened it.
+    finally:
+        os.close(parent)
+
+
+def stop_idle_node(store: Path) -> bool:
+    """Make the store's shared node exit unless it has clients. Return whether none is left."""
+    try:
+        with (
+            closing(DirectoryLock.of_node(store)) as node,
+            closing(DirectoryLock.of_clients(store)) as clients,
+        ):
+            return _wait_for_exit(node, clients)
+    except (FileNotFoundError, PermissionError):  # This user has never shared the store.
+        return True
+
+
+def _wait_for_exit(node: DirectoryLock, clients: DirectoryLock) -> bool:
+    deadline, sightings = time.monotonic() + TAKEOVER_SECONDS, 0
+    while node.is_exclusive_elsewhere():
+        if not clients.try_exclusive() and not clients.is_exclusive_elsewhere():
+            sightings += 1
+        if sightings == _CLIENT_SIGHTINGS or time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True

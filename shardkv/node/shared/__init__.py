@@ -1,0 +1,14 @@
+"""The shared embedded store: one background node serves a directory to any number of processes.
+
+`client.py` connects to the node, and uses `launcher.py` to start one if none is running.
+`server.py` serves an embedded node on a Unix socket, in the process of `process/shared_node.py`.
+They coordinate through the two locks of `datadir/shared_files.py`.
+
+Invariants:
+
+- **Two nodes never open the data.** A node takes the directory's `NodeLock`, as every other does.
+- **A write is applied at most once, even if the node is killed.** Clients retry under their
+  sessions, which are on disk. Unlike a plain embedded store, a shared one keeps them at startup.
+- **A node exits by itself only while it has no client.** It holds the clients' lock exclusively
+  from that decision on, so a new client waits and then starts the next node.
+"""

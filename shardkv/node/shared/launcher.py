@@ -1,0 +1,159 @@
+"""Start a shared store's node as a daemon, and find out whether it has started.
+
+The node gets its lock as descriptor 3, and one pipe as standard output and error. It writes a
+report to the pipe and closes it. Anything else there, such as a traceback, explains a crash.
+
+Wire format: a program that has outlived an upgrade starts the new version's node in this way.
+"""
+
+import asyncio
+import fcntl
+import json
+import os
+import posix  # gevent replaces the functions of `os` with ones that work only on the main thread.
+import signal
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from shardkv.datadir.shared_files import DirectoryLock
+from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, StoreInUse, Unavailable
+from shardkv.settings.env import environment
+from shardkv.util.lazy_import import fork_safe
+
+LOCK_DESCRIPTOR: Final = 3
+_REPORT: Final = "shardkv-report "
+_OUTPUT_CHARACTERS_MAX: Final = 2000
+_KEPT_VARIABLES: Final = (
+    *("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPYCACHEPREFIX"),
+    *("LANG", "LC_ALL", "LC_CTYPE"),
+)
+"""The variables that Python may need to start and to spell paths. The node gets no others."""
+_BOOTSTRAP: Final = """\
+import os, sys  # the node of a shared shardkv store
+if os.fork():
+    os._exit(0)
+os.setsid()
+sys.path[:] = sys.argv[3:]
+from labrpc.system.descriptors import close_inherited
+close_inherited(above=3)
+from shardkv.process.shared_node import main
+main(sys.argv[1], int(sys.argv[2]) or None)
+"""
+
+
+def report_for(error: Exception | None) -> bytes:
+    """Return what a node writes to the pipe when it has started, or has failed with `error`."""
+    fields = {}
+    if error is not None:
+        fields = {"type": type(error).__name__, "message": str(error)}
+    return f"\n{_REPORT}{json.dumps(fields)}\n".encode()
+
+
+async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bool:
+    """Start a node, and wait for its report. Return False if it was killed without a word.
+
+    Args:
+        lock: The node's lock, which the caller holds. The node keeps it until it exits.
+
+    Raises:
+        ShardKVError: The node cannot start.
+    """
+    with ExitStack() as stack:
+        try:
+            with fork_safe():  # A forked child would keep the pipe open and the lock held.
+                reading, writing = os.pipe()
+                stack.callback(posix.close, reading)
+                try:
+                    child = _spawn(store, shards, lock.descriptor, writing)
+                finally:
+                    posix.close(writing)
+        except OSError as error:
+            raise Unavailable(f"{store}: cannot start the store's node: {error}") from error
+        finally:
+            lock.close(unlock=False)
+        stack.callback(_reap, child)
+        output = await _read_to_end(reading)
+    before, found, report = output.partition(_REPORT)
+    if found:
+        if fields := json.loads(report.partition("\n")[0]):
+            raise _error_of(store, fields["type"], fields["message"])
+        return True
+    if before.strip():
+        reason = before.strip()[-_OUTPUT_CHARACTERS_MAX:]
+        raise Unavailable(f"{store}: the store's node failed to start:\n{reason}")
+    return False
+
+
+def _spawn(store: Path, shards: int | None, lock: int, output: int) -> int:
+    python = _interpreter()
+    command = [python, "-P", "-c", _BOOTSTRAP, str(store), str(shards or 0), *_import_path()]
+    variables = {name: text for name, text in environment().items() if name in _KEPT_VARIABLES}
+    with ExitStack() as stack:
+        nothing = os.open(os.devnull, os.O_RDONLY)
+        stack.callback(posix.close, nothing)
+        actions = []
+        for target, descriptor in enumerate((nothing, output, output, lock)):
+            # One action could otherwise overwrite the source of the next.
+            copy = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, LOCK_DESCRIPTOR + 1)
+            stack.callback(posix.close, copy)
+            actions.append((os.POSIX_SPAWN_DUP2, copy, target))
+        return posix.posix_spawn(
+            python,
+            command,
+            variables,
+            file_actions=actions,
+            setpgroup=0,  # A Ctrl-C must not reach it even before it has its own session.
+            setsigmask=(),
+            setsigdef=(signal.SIGTERM, signal.SIGINT),
+        )
+
+
+def _interpreter() -> str:
+    """Return the Python program. Under uWSGI and mod_wsgi, `sys.executable` is the web server."""
+    if Path(sys.executable or "").name.lower().startswith("python"):
+        return sys.executable
+    return str(Path(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info)))
+
+
+def _import_path() -> list[str]:
+    """Return this process's `sys.path`, such that an application's modules hide none of ours."""
+    root = str(Path(__file__).parents[3])
+    standard = str(Path(os.__file__).parent)
+    entries = [str(Path(entry).absolute()) for entry in sys.path]
+    start = entries.index(standard) if standard in entries else 0
+    return list(dict.fromkeys([standard, root, *entries[start:], *entries[:start]]))
+
+
+async def _read_to_end(pipe: int) -> str:
+    loop, readable, output = asyncio.get_running_loop(), asyncio.Event(), b""
+    os.set_blocking(pipe, False)
+    loop.add_reader(pipe, readable.set)
+    try:
+        while True:
+            await readable.wait()
+            readable.clear()
+            with suppress(BlockingIOError):
+                if not (data := posix.read(pipe, 65536)):
+                    return output.decode(errors="replace")
+                output += data
+    finally:
+        loop.remove_reader(pipe)
+
+
+def _reap(child: int) -> None:
+    """Wait for the intermediate process, which exits as soon as Python has started."""
+    with suppress(ChildProcessError):  # The application has reaped it.
+        posix.waitpid(child, 0)
+
+
+def _error_of(store: Path, kind: str, message: str) -> ShardKVError:
+    if kind == StoreInUse.__name__:
+        in_use = StoreInUse(str(store))
+        in_use.args = (message,)
+        return in_use
+    for known in (DataUnusable, InvalidArgument):
+        if kind == known.__name__:
+            return known(message)
+    return Unavailable(f"{store}: the store's node failed to start: {kind}: {message}")
