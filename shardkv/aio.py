@@ -377,6 +377,7 @@ async def connected(
     closing.push_async_callback(internals_of(clerk).stop)
     if store is not None:
         internals_of(clerk).set_compactor(partial(store.compact, transport))
+        internals_of(clerk).engine.shared.view.local_outage = store.outage
     try:
         yield clerk
     finally:

@@ -73,12 +73,12 @@ def test_the_clients_features_work(store: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_locks_watches_and_idempotency_keys_survive_the_node(number, store: Path) -> None:
     with share(store) as kv, kv.lock("job", ttl=TIMEOUT) as held, kv.watch("key") as changes:
-        assert kv.add("n", 1, idempotency_key="once") == 1
+        version = kv.append("log", "x", idempotency_key="once")
         kill_node(store, number)
 
         held.put("key", "after")
         assert next(iter(changes)).value == b"after"
-        assert kv.add("n", 1, idempotency_key="once") == 1
+        assert kv.append("log", "x", idempotency_key="once") == version
 
 
 def test_the_node_exits_after_its_last_client_and_ttls_keep_running(store: Path) -> None:
@@ -203,8 +203,8 @@ def test_a_moved_store_is_not_replaced_by_an_empty_one(store: Path) -> None:
         moved = store.rename(store.with_name("moved"))
         wait_for(lambda: not nodes_under(store), "the exit of the node")
 
-        with pytest.raises(shardkv.Unavailable):
-            kv.get("key", timeout=1)
+        with pytest.raises(shardkv.Unavailable, match="contains no store"):
+            kv.get("key", timeout=2)
         assert not store.exists()
         moved.rename(store)
         assert kv.get("key") == b"value"
@@ -234,7 +234,7 @@ def test_commands_work_on_a_directory(store: Path, tmp_path: Path) -> None:
         kv.put("session", "value", ttl=1000)
         assert cli("get", "app/key") == cli("get", "app/key", "--endpoints", store) == "value"
         assert cli("list", "app/") == "app/key\n"
-        cli("export", "app/", tmp_path / "rows.jsonl")
+        cli("export", "app/", tmp_path / "rows.jsonl", "--format", "jsonl")
         assert "app/key" in (tmp_path / "rows.jsonl").read_text()
         assert "needs a cluster" in cli("user", "list", status=2)
         assert "contains no store" in cli("get", "a", "--endpoints", tmp_path / "typo", status=2)

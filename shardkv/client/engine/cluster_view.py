@@ -82,6 +82,8 @@ class ClusterView:
         self.view: View | None = None
         self.routing = routing
         self.failure = ""  # Why the last refresh failed, if known.
+        self.local_outage: Callable[[], str] = lambda: ""
+        """Explains timeouts if there are no nodes to ask, as for a shared embedded store."""
         self._transport = transport
         self.controller = controller
         self.nodes = nodes
@@ -262,12 +264,14 @@ class ClusterView:
 
     def describe_outage(self, gid: GroupId) -> str:
         """Describe a group's unavailable nodes and what to do, or return "" if none are known."""
-        return "" if self._diagnosis is None else self._diagnosis.outage_reason(gid)
+        if self._diagnosis is None:
+            return self.local_outage()
+        return self._diagnosis.outage_reason(gid)
 
     def describe_any_outage(self) -> str:
         """Return `outage` for all groups, and schedule a new diagnosis. Used by listings."""
         if self._diagnosis is None:
-            return ""
+            return self.local_outage()
         self._diagnosis.suspect_outage()
         return self._diagnosis.outage_reason()
 

@@ -87,6 +87,10 @@ class SharedStore:
         cluster, new_transport = await self.attach(sender)
         return Connection(cluster, new_transport(), new_transport)
 
+    def outage(self) -> str:
+        """Return why the node could not be started again, or "" unless that has failed."""
+        return self._failure
+
     def detach(self) -> None:
         if self._membership is not None:
             self._membership.close()
@@ -113,13 +117,16 @@ class SharedStore:
         return sizes.freed
 
     async def _reconnect(self) -> socket.socket:
-        """Return a socket for a transport, which puts any `OSError` into its calls' errors."""
+        """Return a socket for a transport, or raise `OSError`."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._retry_at:
             try:
-                return await self._connect()
-            except ShardKVError as error:
+                connection = await self._connect()
+            except (ShardKVError, OSError) as error:
                 self._failure, self._retry_at = str(error), loop.time() + RETRY_SECONDS
+            else:
+                self._failure = ""
+                return connection
         raise OSError(self._failure)
 
     async def _connect(self) -> socket.socket:
