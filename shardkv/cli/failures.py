@@ -17,11 +17,13 @@ from labrpc.errors import AddressInUse, CannotListen, Refused, RpcError, Unknown
 from raft.errors import BindingMissing, DataInUse, DataUnusable, StorageFailed
 from shardctrler.errors import NoSuchConfig, ShardCtrlerError
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
+from shardkv.errors import DataUnusable as StoreUnusable
 from shardkv.errors import (
     NotEnoughReplicas,
     OutcomeUnknown,
     SessionExpired,
     ShardKVError,
+    StoreInUse,
     Unavailable,
     Unfinished,
 )
@@ -88,9 +90,9 @@ def report_for(error: BaseException) -> ErrorReport:
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", hint)
         case Unavailable() | RpcError() if not isinstance(error, Refused):
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}")
-        case DataUnusable() | StorageFailed():
+        case DataUnusable() | StoreUnusable() | StorageFailed():
             return ErrorReport(Exit.UNUSABLE, name, str(error))
-        case DataInUse():
+        case DataInUse() | StoreInUse():
             return ErrorReport(Exit.IN_USE, name, str(error))
         case AddressInUse():
             hint = "stop the process that uses the port, or choose another port"

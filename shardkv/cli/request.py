@@ -36,7 +36,7 @@ from shardkv.client_environment import (
     read_cluster_file,
 )
 from shardkv.consistency import ALL
-from shardkv.errors import Unavailable, unavailable
+from shardkv.errors import InvalidArgument, Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
 from shardkv.util.directory_endpoint import check_no_credentials, named_directory
@@ -145,7 +145,10 @@ class Request:
             env.environment().get(ENDPOINTS_VARIABLE) if text is None else text
         )
         if directory is not None:
-            check_no_credentials(self.token_file, *self.given_tls)
+            try:
+                check_no_credentials(self.token_file, *self.given_tls)
+            except InvalidArgument as error:
+                raise ConfigError(str(error)) from None
         return directory
 
     def targets(self) -> tuple[str, ...]:

@@ -6,10 +6,10 @@ their timeouts and retries cover the connection too, and nothing is sent before 
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NoReturn
-from weakref import WeakSet
 
 from labrpc.address_book import AddressBook
 from labrpc.errors import Unreachable
@@ -21,6 +21,7 @@ from shardkv.client.discovery import Connection
 from shardkv.client.engine.cluster_view import ConnectFailed
 from shardkv.client.engine.operation import consume_exception
 from shardkv.client.engine.read_session import UNKNOWN_CLUSTER, ReadSession, bind_session
+from shardkv.client.engine.shared_state import OPERATIONS_MAX
 from shardkv.errors import Closed, ShardKVError
 from shardkv.util.closing import run_shielded
 
@@ -134,16 +135,17 @@ class LazyClerk(Clerk):
         self, connector: Connector, transport: Transport, controller: Controller, **options: Any
     ) -> None:
         super().__init__(transport, _LazyController(connector, controller), **options)
-        self._early_sessions: WeakSet[ReadSession] = WeakSet()
+        # A session that drops out of here during a long outage is bound at its next use.
+        self._early_sessions: deque[ReadSession] = deque(maxlen=OPERATIONS_MAX)
         connector.on_connected = self._set_cluster
 
     def session(self, token: str | None = None) -> ReadSession:
         session = super().session(token)
         if session.cluster == UNKNOWN_CLUSTER:
-            self._early_sessions.add(session)
+            self._early_sessions.append(session)
         return session
 
     def _set_cluster(self, cluster: bytes) -> None:
         self._cluster = self._internals.cluster = cluster
-        for session in self._early_sessions:
-            bind_session(session, cluster)
+        while self._early_sessions:
+            bind_session(self._early_sessions.pop(), cluster)

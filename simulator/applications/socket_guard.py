@@ -70,7 +70,7 @@ class SocketGuard:
         if is_redis and self._is_gateway(peer, tls):
             self._refuse(f"a command to shardkv's Redis gateway at {host}:{port}")
         if not is_redis and self._is_node(peer):
-            self._refuse(f"an HTTP write to the shardkv node at {host}:{port}")
+            self._refuse(f"an HTTP write to shardkv's node at {host}:{port}")
 
 
 def _is_gateway(peer: Peer, tls: Tls | None) -> bool:

@@ -16,6 +16,7 @@ from bench.delay_proxy import listening_ports
 from bench.generators.grpc_calls import grpc
 from bench.generators.wrk import http
 from bench.stores import Etcd, Network, Shardkv, make_certificates
+from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 
 pytestmark = pytest.mark.retryable
@@ -48,6 +49,7 @@ def test_a_wrong_etcd_path_is_rejected(tmp_path: Path, capsys: pytest.CaptureFix
     assert "is not an executable; check --etcd" in capsys.readouterr().err
 
 
+@needs_linux("/proc")
 def test_the_quota_row_is_skipped_without_cgroups(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -238,6 +238,11 @@ def test_commands_work_on_a_directory(store: Path, tmp_path: Path) -> None:
         assert "app/key" in (tmp_path / "rows.jsonl").read_text()
         assert "needs a cluster" in cli("user", "list", status=2)
         assert "contains no store" in cli("get", "a", "--endpoints", tmp_path / "typo", status=2)
+        assert "no TLS files" in cli("get", "a", "--token-file", "web.token", status=2)
+        with shardkv.open(other := tmp_path / "other"):  # Status 1 would mean "no such key".
+            assert "shared=True" in cli("get", "a", "--endpoints", other, status=5)
+        shutil.rmtree(other / "data")
+        cli("get", "a", "--endpoints", other, status=4)
         assert json.loads(cli("backup", tmp_path / "backup", "--json"))["keys"] == 2
         cli("restore", tmp_path / "backup", "--data", tmp_path / "restored")
 

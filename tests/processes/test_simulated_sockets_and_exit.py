@@ -81,7 +81,7 @@ def test_an_http_write_is_refused(kv, cluster):
         connection.connect()
         failure = first_failure(lambda _: connection.request("DELETE", f"/kv/{KEY}"), [1]).failure
 
-    assert "an HTTP write to the shardkv node" in str(failure)
+    assert "an HTTP write to shardkv's node" in str(failure)
     assert kv.get(KEY) == b"real"
 
 

@@ -13,6 +13,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from labrpc.transport import Address, Transport
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.errors import PermissionDenied as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
@@ -41,6 +42,7 @@ class Controller(Protocol):
         ...
 
 
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
 class ConnectFailed(ShardCtrlerError):
     """A lazy client could not connect, so it has not asked the controller."""
 

@@ -41,7 +41,7 @@ class ReadSession:
     process.
     """
 
-    __slots__ = ("__weakref__", "_positions", "cluster")
+    __slots__ = ("_positions", "cluster")
 
     def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
         """Create a session, or resume the one that `token` describes.

@@ -22,6 +22,7 @@ from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, Unavailable
 from shardkv.node.shared.launcher import start_node
 from shardkv.settings.sources import SETTINGS_FILE
+from shardkv.settings.values import ConfigError
 from shardkv.util.lazy_import import fork_safe
 
 START_SECONDS: Final = 300.0
@@ -178,7 +179,7 @@ class SharedStore:
         if self._may_create:
             store_path.prepare_directory(self.directory)
         elif not file_checks.exists(self.directory / SETTINGS_FILE):
-            raise InvalidArgument(
+            raise ConfigError(
                 f"{self.directory} contains no store; check the path, or create the store with "
                 "shardkv.open"
             )
