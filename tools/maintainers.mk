@@ -232,7 +232,7 @@ ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
 
 # Tests that need Linux are skipped here, which CI would otherwise count as failures.
 ci-macos: $(DEV_STAMP)  ## run the quick tests and the demo without the facilities that macOS lacks
-	STRICT_TESTS= IMITATED_PLATFORM=darwin PYTHONPATH='$(CURDIR)/tests/platforms/imitation' $(MAKE) test demo
+	STRICT_TESTS= IMITATED_PLATFORM=darwin PYTHONPATH='$(CURDIR)/tests/platforms/imitation' make test demo
 
 ci-install: $(STAMP)  ## check that all platforms have wheels, and test HEAD's wheel on Python 3.14 without pins or a compiler
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(RESOLVER)

@@ -26,6 +26,11 @@ def open_descriptors() -> list[int]:
     return list(map(int, os.listdir(_OWN_DESCRIPTORS)))  # noqa: PTH208 - only the names are needed
 
 
+def close_now(descriptor: int) -> None:
+    """Close a descriptor. gevent's `os.close` leaves that to a hub that our thread never runs."""
+    os.closerange(descriptor, descriptor + 1)
+
+
 def close_inherited(*, above: int) -> None:
     """Close every descriptor with a higher number. Call this first in a new process."""
     os.closerange(above + 1, max(open_descriptors()) + 1)

@@ -9,6 +9,7 @@ import os
 import sys
 from pathlib import Path
 
+from labrpc.system.descriptors import close_now
 from labrpc.system.support import UNSUPPORTED_ERRORS
 
 if sys.platform == "darwin":
@@ -44,4 +45,4 @@ def sync_directory(path: Path) -> None:
     try:
         sync_file(directory)
     finally:
-        os.close(directory)
+        close_now(directory)

@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from labrpc.system.descriptors import close_now
+
 UNIX_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 """The longest path that fits in `sockaddr_un`, excluding the terminating NUL."""
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
@@ -58,7 +60,7 @@ def _short_name(path: Path) -> Iterator[str]:
         try:
             yield f"/proc/self/fd/{directory}/{path.name}"
         finally:
-            os.close(directory)
+            close_now(directory)
     else:
         import tempfile  # It is slow to import.
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Final, NoReturn
 
+from labrpc.system.descriptors import close_now
 from labrpc.system.resources import lower_native_thread_priority, open_file_limit
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import OutOfFiles, StorageFailed
@@ -105,12 +106,12 @@ def release_lock(handle: int, *, unlock: bool = True) -> None:
         _lock_fds.remove(handle)
         if unlock:  # Closing is not enough, because a new child may share the file.
             fcntl.flock(handle, fcntl.LOCK_UN)
-        os.close(handle)
+        close_now(handle)
 
 
 def _close_locks() -> None:
     while _lock_fds:
-        os.close(_lock_fds.pop())
+        close_now(_lock_fds.pop())
 
 
 os.register_at_fork(after_in_child=_close_locks)

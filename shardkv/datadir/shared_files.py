@@ -20,6 +20,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from labrpc.system.descriptors import close_now
 from raft.disk.process import register_lock, release_lock
 from shardkv.util.lazy_import import fork_safe
 
@@ -122,13 +123,13 @@ def create(store: Path, uid: int, gid: int) -> None:
                 os.mkdir(name, 0o700, dir_fd=parent)
             # Root must not follow a link that the owner has put there.
             child = os.open(name, _OPEN_FLAGS, dir_fd=parent)
-            os.close(parent)
+            close_now(parent)
             parent = child
             if os.fstat(child).st_uid != uid:
                 os.fchown(child, uid, gid)
             os.fchmod(child, 0o700)  # `chmod -R` or a copy may have widened it.
     finally:
-        os.close(parent)
+        close_now(parent)
 
 
 def stop_idle_node(store: Path) -> bool:

@@ -1,6 +1,7 @@
 """The background process of a shared embedded store. `node/shared/launcher.py` starts it."""
 
 import asyncio
+import codecs
 import faulthandler
 import logging
 import os
@@ -21,6 +22,7 @@ from shardkv.node.shared.launcher import LOCK_DESCRIPTOR, report_for
 from shardkv.node.shared.server import serving
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
+from shardkv.util.text_files import WIDE_ENCODINGS
 
 log = logging.getLogger("shardkv.shared")
 
@@ -55,6 +57,8 @@ def _become_owner() -> None:
     owner = Path().stat()
     if os.geteuid() == owner.st_uid:
         return
+    for encoding in WIDE_ENCODINGS:  # The owner may be unable to read root's Python.
+        codecs.lookup(encoding)
     try:
         os.initgroups(pwd.getpwuid(owner.st_uid).pw_name, owner.st_gid)
     except KeyError:  # Containers often run with a UID that has no name.

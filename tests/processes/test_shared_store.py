@@ -158,6 +158,33 @@ def test_the_node_is_independent_of_its_starter_and_has_no_tcp_port(store: Path)
                     assert f"/proc/{pid}/fd/socket:[{line.split()[9]}]" not in files
 
 
+RESTART = """
+import os, pathlib, shardkv
+from labrpc.system.descriptors import descriptors_of
+from shardkv.datadir.shared_files import DIRECTORY, NodeInfo
+
+store = pathlib.Path("store")
+with shardkv.open(store, shared=True, timeout=60) as kv:
+    kv.add("n", 1)
+    os.kill(NodeInfo.read(store).pid, 9)
+    assert kv.add("n", 1) == 2
+assert not any(map(descriptors_of, (store.parent, store, store / DIRECTORY)))
+"""
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "from gevent import monkey; monkey.patch_all()",
+        "import eventlet; eventlet.monkey_patch()",
+        "import os, signal; os.closerange(0, 2); signal.signal(signal.SIGCHLD, signal.SIG_IGN)",
+    ],
+    ids=["gevent", "eventlet", "daemon"],
+)
+def test_unusual_processes_restart_the_node_and_leak_nothing(setup: str, store: Path) -> None:
+    python("-c", setup + RESTART, cwd=store.parent, PYTHONWARNINGS="ignore")
+
+
 def test_callers_get_the_reason_why_the_node_cannot_start(store: Path) -> None:
     with share(store, shards=4) as kv:
         with pytest.raises(shardkv.InvalidArgument, match="4 shards, not 8"):

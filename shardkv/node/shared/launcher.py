@@ -17,6 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+from labrpc.system.descriptors import close_now
 from shardkv.datadir.shared_files import DirectoryLock
 from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, StoreInUse, Unavailable
 from shardkv.settings.env import environment
@@ -64,11 +65,11 @@ async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bo
         try:
             with fork_safe():  # A forked child would keep the pipe open and the lock held.
                 reading, writing = os.pipe()
-                stack.callback(posix.close, reading)
+                stack.callback(close_now, reading)
                 try:
                     child = _spawn(store, shards, lock.descriptor, writing)
                 finally:
-                    posix.close(writing)
+                    close_now(writing)
         except OSError as error:
             raise Unavailable(f"{store}: cannot start the store's node: {error}") from error
         finally:
@@ -92,12 +93,12 @@ def _spawn(store: Path, shards: int | None, lock: int, output: int) -> int:
     variables = {name: text for name, text in environment().items() if name in _KEPT_VARIABLES}
     with ExitStack() as stack:
         nothing = os.open(os.devnull, os.O_RDONLY)
-        stack.callback(posix.close, nothing)
+        stack.callback(close_now, nothing)
         actions = []
         for target, descriptor in enumerate((nothing, output, output, lock)):
             # One action could otherwise overwrite the source of the next.
             copy = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, LOCK_DESCRIPTOR + 1)
-            stack.callback(posix.close, copy)
+            stack.callback(close_now, copy)
             actions.append((os.POSIX_SPAWN_DUP2, copy, target))
         return posix.posix_spawn(
             python,
