@@ -18,7 +18,6 @@ from raft.host.background import wait_shielded
 from shardctrler.types import View
 from shardkv.client.clerk import Clerk, Controller
 from shardkv.client.discovery import Connection
-from shardkv.client.engine.cluster_view import ConnectFailed
 from shardkv.client.engine.operation import consume_exception
 from shardkv.client.engine.read_session import UNKNOWN_CLUSTER, ReadSession, bind_session
 from shardkv.client.engine.shared_state import OPERATIONS_MAX
@@ -121,10 +120,7 @@ class _LazyController:
         return getattr(self._controller, "last_overload", "")
 
     async def newest(self) -> View:
-        try:
-            await self._connector.wait()
-        except ShardKVError as error:
-            raise ConnectFailed(error) from error
+        await self._connector.wait()
         return await self._controller.newest()
 
 

@@ -13,7 +13,6 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from labrpc.transport import Address, Transport
-from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.errors import PermissionDenied as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
@@ -40,15 +39,6 @@ class Controller(Protocol):
         Any exception means that the caller should retry later.
         """
         ...
-
-
-@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
-class ConnectFailed(ShardCtrlerError):
-    """A lazy client could not connect, so it has not asked the controller."""
-
-    def __init__(self, reason: ShardKVError) -> None:
-        super().__init__(str(reason))
-        self.reason = reason
 
 
 class Subscriber(NamedTuple):
@@ -159,7 +149,7 @@ class ClusterView:
         while True:
             try:
                 view = await self.controller.newest()
-            except ShardCtrlerError as error:  # The operations' deadlines limit the retries.
+            except (ShardCtrlerError, ShardKVError) as error:  # Deadlines limit the retries.
                 self.failure = f"controller: {error}"
                 log.debug("failed to fetch the configuration from the controller: %s", error)
                 if denied := self._permanent_error(error):
@@ -172,10 +162,10 @@ class ClusterView:
                 return  # No operation is waiting any longer.
             await asyncio.sleep(backoff.next())
 
-    def _permanent_error(self, error: ShardCtrlerError) -> ShardKVError | None:
+    def _permanent_error(self, error: Exception) -> ShardKVError | None:
         """Return the error to raise if retrying cannot help, and None otherwise."""
-        if isinstance(error, ConnectFailed):
-            return None if isinstance(error.reason, Unavailable) else error.reason
+        if isinstance(error, ShardKVError):  # A lazy client could not connect.
+            return None if isinstance(error, Unavailable) else error
         if isinstance(error, Rejected):
             return IncompatibleCluster(str(error))
         # A client that has a view learns about missing permissions from the groups.
@@ -227,7 +217,7 @@ class ClusterView:
                     self.apply_view(await self.controller.newest())
             except TimeoutError:
                 self.failure = "controller: request timed out"
-            except ShardCtrlerError as error:  # The caller retries until its deadline.
+            except (ShardCtrlerError, ShardKVError) as error:  # The caller retries.
                 self.failure = f"controller: {error}"
                 if denied := self._permanent_error(error):
                     raise denied from None

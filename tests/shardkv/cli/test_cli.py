@@ -441,7 +441,7 @@ def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
 @pytest.mark.parametrize(
     ("command", "status", "lines"),
     [
-        ("version >&-", 0, 0),
+        ("version >&-", 0, 1),  # the line that names the LevelDB binding
         ("version 2>&-", 0, 0),
         ("nosuch 2>&-", 2, 0),
         ("version > /dev/full", 1, 1),
