@@ -133,6 +133,10 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     The data directory must already exist; create it with `shardkv init`. The log is written to
     DIR/node.log.
 
+    The directory of an embedded store becomes the first node of a cluster. Until another node
+    joins, its peer and HTTP ports default to the client port + 1 and + 2, and its addresses and
+    TLS paths are saved in DIR/node.yaml.
+
     Settings are read from flags, SHARDKV_* environment variables, the configuration file and the
     defaults, in that order of precedence.
     """

@@ -3,8 +3,8 @@
 Anyone who can read it has full access to the cluster.
 
 `up` and `restore` generate one secret for all the nodes that they create, and so does `auto` if all
-seeds are on one machine. A node that joins later takes the secret from a neighboring directory, or
-must be given a copy.
+seeds are on one machine. An embedded store gets one when it first runs as a node. A node that joins
+later takes the secret from a neighboring directory, or must be given a copy.
 """
 
 import secrets

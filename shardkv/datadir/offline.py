@@ -16,7 +16,7 @@ from raft.core.codec import decode_membership
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.records import APPLICATION
-from raft.types import EntryKind, GroupId
+from raft.types import EntryKind, GroupId, Membership
 from shardkv.datadir import node_directory
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
@@ -96,23 +96,29 @@ async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:
         await disk.close()
 
 
-def _read_survivor(store: LogStore, gid: GroupId) -> SurvivingReplica:
+def last_membership(store: LogStore, gid: GroupId) -> Membership:
+    """Read and verify the log of a stopped replica, and return its latest membership."""
     saved = store.load(gid)
-    membership, last = saved.start.membership, saved.start.last
+    membership = saved.start.membership
     for entry in saved.entries:
-        last = entry.id
         if entry.kind is EntryKind.MEMBERSHIP:
             membership = decode_membership(entry.data)
+    return membership
+
+
+def _read_survivor(store: LogStore, gid: GroupId) -> SurvivingReplica:
+    membership = last_membership(store, gid)
+    record, last = store.record(gid), store.last(gid)
     return SurvivingReplica(
         node=store.identity.node,
         boot=0,
         gid=gid,
-        uuid=saved.record.uuid,
-        replica=saved.record.replica,
-        term=saved.hard_state.term,
+        uuid=record.uuid,
+        replica=record.replica,
+        term=store.hard_state(gid).term,
         last_index=last.index,
         last_term=last.term,
-        commit=saved.start.last.index,
+        commit=store.start(gid).last.index,
         applied=0,
         leads=0,
         leader="",

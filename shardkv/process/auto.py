@@ -47,6 +47,7 @@ from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed_count
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
+from shardkv.node import promotion
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.grpc_kv import TypedAuthenticator
@@ -70,7 +71,7 @@ from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, values
 from shardkv.settings.shared import addresses
-from shardkv.settings.sources import Settings, variable
+from shardkv.settings.sources import PORT_OFFSETS, Settings, variable
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import host_of
 from shardkv.version import __version__
@@ -91,8 +92,6 @@ BOOTSTRAP_SECONDS: Final = 60.0
 CONTROLLER_SECONDS: Final = 2.0
 """The timeout for a request to the controller."""
 LOCK_SUFFIX: Final = ".lock"
-PORT_OFFSETS: Final = {"peer": 1, "http": 2}
-"""The default offsets of the peer and HTTP ports from the client port."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -498,13 +497,15 @@ class _Bootstrapper:
 
         If there are fewer seeds than that, the remaining replicas are added as nodes join.
         """
+        # An embedded store began with one node, however many seeds it has now.
+        is_promoted = self._settings.node == promotion.NODE
         while True:
             try:
                 if await record_initial_replication(
                     client,
                     Operator(transport, {}),
                     requested=self._bootstrap.replicas,
-                    initial_nodes=len(self._settings.seeds),
+                    initial_nodes=1 if is_promoted else len(self._settings.seeds),
                     timeout=CONTROLLER_SECONDS,
                 ):
                     return

@@ -20,6 +20,7 @@ from raft.disk.records import NodeIdentity
 from raft.host.background import cancel_and_wait
 from shardkv import __version__
 from shardkv.datadir import node_directory, shard_count
+from shardkv.node import promotion
 from shardkv.process import logs, restored
 from shardkv.process.checks import check_identity, check_resources
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
@@ -27,12 +28,19 @@ from shardkv.process.node import Node
 from shardkv.settings import sources
 from shardkv.settings.shared import with_override_warnings
 from shardkv.settings.sources import Settings
-from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.settings.table import TABLE, ConfigError, NodeConfig
 
 log = logging.getLogger("shardkv.node")
 
 CLOSE_SECONDS: Final = 4.0
 """The shutdown timeout. Aborting a shutdown is safe."""
+FIXED_PORTS: Final = {
+    key: sources.RawValue(TABLE[key].default, key, "default") for key in sources.PORT_OFFSETS
+}
+"""The addresses of an existing node whose settings omit them.
+
+Before 0.8.0, they did not follow the client address, and an upgrade must not move a node's ports.
+"""
 
 BackgroundWork = Callable[[NodeConfig], Awaitable[None]]
 
@@ -65,6 +73,8 @@ def run(
             shard_count.check(directory, settings, nshards)
         check_resources(directory)
         _open_log(directory, settings)
+        if promotion.is_in_progress(directory, identity.node):
+            promotion.ensure_secret(directory, settings.config)
         if lifeline is None:  # Otherwise `up` reports on its nodes.
             _print_log_path(directory, settings.config)
         if restored.must_complete_restore(directory, is_child=lifeline is not None):
@@ -82,11 +92,17 @@ def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) 
         ConfigError: A setting is invalid, or one that restricts access would be ignored.
     """
     own = directory / node_directory.SETTINGS_FILE
+    fallback = restored.inherited_settings(directory)
+    if promotion.manages_settings(directory):
+        given = sources.collect(flags=flags, environment=sources.environment(), file=file or own)
+        flags = {**flags, **promotion.moved_ports(directory, given)}
+    else:
+        fallback |= FIXED_PORTS
     settings = sources.load(
         flags=flags,
         environment=sources.environment(),
         file=file or own,
-        fallback=restored.inherited_settings(directory),
+        fallback=fallback,
     )
     return settings if file is None else with_override_warnings(own, file, settings)
 

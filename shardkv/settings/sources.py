@@ -25,12 +25,16 @@ from shardkv.settings.table import (
     names_of,
     quote_value,
 )
-from shardkv.settings.values import OFF, did_you_mean
+from shardkv.settings.values import OFF, did_you_mean, split_address
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.util.text import quoted
 
 SETTINGS_FILE: Final = "node.yaml"
 """Name of the configuration file in a node's data directory."""
+
+PORT_OFFSETS: Final = {"peer": 1, "http": 2}
+"""The default offsets of the peer and HTTP ports from the client port."""
+PORT_MAX: Final = 65_535
 
 SETTINGS_RULE: Final = "must be a mapping, with lines such as `node: n1`"
 _KUBERNETES_VARIABLE: Final = re.compile(r"_SERVICE_|_PORT(_[0-9]+_|$)", re.ASCII)
@@ -84,10 +88,21 @@ def load(
     if missing:
         place = f"{file}" if file is not None else "the settings"
         raise ConfigError(f"{place}: missing required key {', '.join(missing)}")
+    if "client" in given:
+        for key, address in adjacent_addresses(given["client"]).items():
+            if address not in values.values():
+                values.setdefault(key, address)
     config = NodeConfig(**values)
     warnings = [*config.check(), *_typo_warnings(environment or {}), *_quoting_warnings(given)]
     origins = {key: given[key].origin if key in given else "default" for key in TABLE}
     return Settings(config, origins, tuple(warnings))
+
+
+def adjacent_addresses(client: RawValue) -> dict[str, str]:
+    """Return the default peer and HTTP addresses for a client address. Raises ConfigError."""
+    host, port = split_address(client.joined, client.where)
+    ports = {key: port + offset for key, offset in PORT_OFFSETS.items()}
+    return {key: f"{host}:{number}" for key, number in ports.items() if number <= PORT_MAX}
 
 
 def collect(

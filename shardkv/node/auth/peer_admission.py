@@ -92,7 +92,7 @@ class KnownNodes:
     ) -> None:
         self._own = {node: tuple(addresses)}
         self._file, self._members = file, members
-        self._registered: Mapping[str, tuple[str, ...]] = _read_nodes_file(file)
+        self._registered: Mapping[str, tuple[str, ...]] = read_nodes_file(file)
         self._seed_addresses: dict[str, tuple[str, ...]] = {}
         self.is_controller_reachable: Callable[[], bool] = lambda: False
         self.is_responding: Callable[[str], bool] = lambda _: False
@@ -143,7 +143,8 @@ def _hosts(addresses: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(host_of(address) for address in addresses if address))
 
 
-def _read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
+def read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
+    """Return each node's saved addresses, the client address first, or {} if the file is lost."""
     try:
         lines = file.read_text(encoding="utf-8").splitlines()
     except FileNotFoundError:
