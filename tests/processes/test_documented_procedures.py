@@ -15,9 +15,11 @@ specified in comments:
 - `<!-- tried: growth off -->` keeps the layout that the section's output depends on.
 - `<!-- tried: lose n2 -->` simulates the loss of the node's machine and disk.
 - `<!-- tried: soon -->` retries the next command until it prints the expected output.
+- `<!-- tried: file app.py -->` saves the next program under that name instead of running it.
+- `<!-- tried: interrupt uvicorn -->` presses Ctrl-C in that background command.
 
-A command that ends with `&` runs in the background. The pages use the default ports, and the tests
-substitute their own.
+A command that ends with `&` runs in the background, and `export` applies to all later commands. The
+pages use the default ports, and the tests substitute their own.
 """
 
 import sys

@@ -35,8 +35,9 @@ PAGES = (
     "hinted-handoff.md",
     "redis.md",
 )
-PORT = re.compile(r"(127\.0\.0\.1:|localhost:|--base-port )74(\d\d)")
+PORT = re.compile(r"(127\.0\.0\.\d:|localhost:|--base-port |--port )74(\d\d)")
 COMMAND_SECONDS_MAX = 60.0
+PYTHON_PROGRAMS = {"shardkv": "-m shardkv", "uvicorn": "-m uvicorn", "python": ""}
 
 
 class Act(NamedTuple):
@@ -89,11 +90,14 @@ class Reader:
         self.cluster: Cluster | None = None
         self.patient = False
         self.background: list[subprocess.Popen[bytes]] = []
+        self.exported: dict[str, str] = {}
+        self.next_file: Path | None = None
         self.bin = directory / "bin"
         self.bin.mkdir()
-        program = self.bin / "shardkv"
-        program.write_text(f'#!/bin/sh\nexec {PROGRAM[0]} -m shardkv "$@"\n')
-        program.chmod(0o755)
+        for name, arguments in PYTHON_PROGRAMS.items():
+            program = self.bin / name
+            program.write_text(f'#!/bin/sh\nexec {PROGRAM[0]} {arguments} "$@"\n')
+            program.chmod(0o755)
 
     def follow(self, step: Step) -> None:
         match step:
@@ -120,8 +124,20 @@ class Reader:
                 self.patient = True
             case Act(("goes", "on")):
                 assert self.cluster is not None
+            case Act(("file", name)):
+                self.next_file = self.directory / name
+            case Act(("interrupt", name)):
+                (process,) = (one for one in self.background if name in str(one.args))
+                os.killpg(process.pid, signal.SIGINT)
+                assert process.wait(COMMAND_SECONDS_MAX) == 0
             case Act(words):
                 raise AssertionError(f"no such remark: {words}")
+            case Command(line, ()) if line.startswith("export "):
+                words = self.exchanged(line).split()[1:]
+                self.exported.update(word.split("=", 1) for word in words)
+            case Program(text) if self.next_file is not None:
+                self.next_file.write_text(self.exchanged(text))
+                self.next_file = None
             case Command(line, prints):
                 self.run(self.exchanged(line), tuple(map(self.exchanged, prints)))
                 self.patient = False
@@ -157,6 +173,7 @@ class Reader:
         path = f"{self.bin}:{os.environ['PATH']}"
         env = environment(PATH=path, COLUMNS="160", XDG_CONFIG_HOME=str(self.directory / "config"))
         env |= self.cluster.settings if self.cluster is not None else {}
+        env |= self.exported
         if line.endswith("&"):
             assert not prints, f"the output of a background command cannot be checked: {line}"
             words = ["/bin/sh", "-c", f"exec {line.rstrip('& ')}"]
@@ -167,7 +184,7 @@ class Reader:
                     env=env,
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
+                    process_group=0,  # as a shell's job, so that its workers can be stopped too
                 )
             )
             return
@@ -201,7 +218,7 @@ class Reader:
     def close(self) -> None:
         for process in self.background:
             if process.poll() is None:
-                process.send_signal(signal.SIGKILL)
+                os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
         if self.cluster is not None:
             self.cluster.close()

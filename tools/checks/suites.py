@@ -50,6 +50,7 @@ _PROCEDURES: Final = tuple(
         "broken_procedures",
         "readme",
         "deploy_then_protect",
+        "promotion",
         "pytest_plugin",
     )
 )

@@ -1,0 +1,187 @@
+"""Tests that an embedded store grows into a cluster of real nodes."""
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from shardkv.datadir import node_directory
+from tests.support.certs import Authority
+from tests.support.console_blocks import Command
+from tests.support.documented_procedures import Act, Reader, steps_of
+from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, wait_for
+from tests.support.versions import RELEASE_0_7, version_of
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+
+HEADING = "\n## Growing an embedded store into a cluster\n"
+FILE = bytes(range(256)) * 6000
+HEALTHY = Command("shardkv ctl wait --redundant", ("...", "every group is healthy"))
+
+
+def fill(directory: Path) -> int:
+    """Create a store with a key, a TTL and a file, and return the key's version."""
+    with shardkv.open(directory, shards=8) as kv:
+        kv.put("session", "Ada", ttl=3600)
+        with kv.files.open("video", "wb") as file:
+            file.write(FILE)
+        kv.put("key", "first")
+        return kv.put("key", "second")
+
+
+def check_contents(kv: shardkv.Store, version: int) -> None:
+    assert kv.get_row("key") == (b"second", version)
+    assert 3000 < kv.remaining("session") <= 3600
+    with kv.files.open("video") as file:
+        assert file.read() == FILE
+    kv.add("checks")
+
+
+def check_refused(directory: Path, endpoints: list[str]) -> None:
+    for shared in (False, True):
+        with pytest.raises(shardkv.DataUnusable, match="belongs to a cluster") as refusal:
+            shardkv.open(directory, shared=shared)
+        assert all(address in str(refusal.value) for address in endpoints)
+
+
+def kill(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    process.wait()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster that is not started: it reserves ports, runs commands and cleans up."""
+    with closing(Cluster(tmp_path)) as cluster:
+        cluster.endpoints = [f"127.0.0.1:{cluster.base_port + step}" for step in (0, 10, 20)]
+        yield cluster
+
+
+@pytest.fixture
+def machines(cluster: Cluster) -> Iterator[dict[str, Reader]]:
+    """Shells with their own certificates, in directories too far apart to share a node secret."""
+    authority = Authority(cluster.directory / "ca")
+    hosts = {f"n{number}": f"IP:127.0.0.{number}" for number in (1, 2, 3)}
+    with ExitStack() as stack:
+        found = {}
+        for name, host in (hosts | {"client": "client"}).items():
+            home = cluster.directory / name / "home"
+            home.mkdir(parents=True)
+            files = authority.sign(name, [host])
+            shutil.copy(files.ca, home / "ca.crt")
+            shutil.copy(files.certificate, home / "tls.crt")
+            shutil.copy(files.key, home / "tls.key")
+            found[name] = stack.enter_context(closing(Reader(home)))
+            found[name].cluster = Cluster(home)
+            found[name].cluster.base_port = cluster.base_port
+        yield found
+
+
+def test_the_documented_procedure_keeps_the_data_and_tolerates_losing_the_first_node(
+    cluster: Cluster, machines: dict[str, Reader]
+) -> None:
+    first, client = machines["n1"], machines["client"]
+    version = fill(cluster.directory / "laptop")
+    store = shutil.copytree(cluster.directory / "laptop", first.directory / "store")
+    section = (ROOT / "docs/deployment.md").read_text().split(HEADING)[1].split("\n## ")[0]
+    current: list[Reader] = []
+    for step in steps_of(section.replace("10.0.0.", "127.0.0.")):
+        if isinstance(step, Act) and step.words[0] == "on":
+            current = [machines[name] for name in step.words[1:]]
+        else:
+            for machine in current:
+                machine.follow(step)
+
+    endpoints = client.exported["SHARDKV_ENDPOINTS"].split(",")
+    tls = shardkv.TlsFiles(*(client.directory / name for name in ("ca.crt", "tls.crt", "tls.key")))
+    token = client.directory / "web.token"
+    with pytest.raises(shardkv.PermissionDenied), shardkv.connect(endpoints, tls=tls) as kv:
+        kv.get("key")
+    check_refused(store, endpoints)
+
+    kill(first.background.pop())
+    check_refused(store, endpoints)
+    with shardkv.connect(endpoints, tls=tls, token=token) as kv:
+        check_contents(kv, version)
+
+    first.exported.clear()
+    first.follow(Command("shardkv node --data ./store &", ()))
+    client.follow(HEALTHY)
+    kill(machines["n2"].background.pop())  # Every quorum now needs the first node.
+    with shardkv.connect(endpoints, tls=tls, token=token) as kv:
+        check_contents(kv, version)
+
+
+def start_auto(
+    cluster: Cluster, name: str, client: str, program: tuple[str, ...] = PROGRAM
+) -> subprocess.Popen[bytes]:
+    flags = ["--data", str(cluster.directory / name), "--node", name, "--client", client]
+    process = subprocess.Popen(
+        [*program, "auto", *flags, "--seeds", ",".join(cluster.endpoints)],
+        env=environment(**cluster.settings),
+    )
+    cluster.adopt(process)
+    return process
+
+
+def wait_until_redundant(cluster: Cluster) -> None:
+    wait_for(lambda: cluster.cli("ctl", "wait", "--redundant").status == 0, "3 replicas", 3 * SOON)
+
+
+def test_auto_replicates_a_store_and_its_nodes_share_a_secret(cluster: Cluster) -> None:
+    version = fill(cluster.directory / "embedded")
+    first = start_auto(cluster, "embedded", cluster.endpoints[0])
+    assert cluster.cli("get", "key", "--timeout", "30").status == 0
+    start_auto(cluster, "n2", cluster.endpoints[1])
+    start_auto(cluster, "n3", cluster.endpoints[2])
+    wait_until_redundant(cluster)
+
+    added = cluster.cli("user", "add", "ops", "--operate", "--password", stdin=b"a long password\n")
+    assert added.status == 0, added
+    kill(first)
+    with shardkv.connect(cluster.endpoints) as kv:
+        check_contents(kv, version)
+
+
+def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: Cluster) -> None:
+    old = version_of(RELEASE_0_7, cluster.directory / "old")
+    store = cluster.directory / "store"
+    create = f"import shardkv; shardkv.open({str(store)!r}).close()"
+    subprocess.run([sys.executable, "-c", create], cwd=cluster.directory / "old", check=True)
+    peer = f"127.0.0.1:{cluster.base_port + 1}"
+    flags = ("--client", cluster.endpoints[0], "--peer", peer, "--http", "off")
+    first = cluster.start_node(store, *flags, program=old)
+    start_auto(cluster, "n2", cluster.endpoints[1], old)
+    start_auto(cluster, "n3", cluster.endpoints[2], old)
+    wait_until_redundant(cluster)
+
+    check_refused(store, cluster.endpoints)
+    kill(first)
+    check_refused(store, cluster.endpoints)
+    (store / node_directory.NODES_FILE).unlink()
+    check_refused(store, cluster.endpoints)
+    (store / node_directory.ENDPOINTS_FILE).unlink()
+    check_refused(store, ["n2", "n3"])
+
+    cluster.start_node(store, *flags)
+    wait_until_redundant(cluster)
+
+
+@pytest.mark.gate
+def test_a_store_that_ran_as_a_single_node_can_move_and_still_opens(cluster: Cluster) -> None:
+    store = cluster.directory / "store"
+    version = fill(store)
+    one, other, _ = cluster.endpoints
+    for address, flags in ((one, ["--client", one]), (other, ["--client", other]), (other, [])):
+        node = cluster.start_node(store, *flags)
+        assert cluster.cli("get", "key", "--endpoints", address, "--timeout", "30").status == 0
+        with pytest.raises(shardkv.StoreInUse):
+            shardkv.open(store)
+        kill(node)
+        with shardkv.open(store) as kv:
+            check_contents(kv, version)
