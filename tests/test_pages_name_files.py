@@ -39,6 +39,7 @@ def missing(text: str) -> list[str]:
     Only code spans are checked: paths from the repository root, and bare names of source files.
     """
     found = []
+    created = re.findall(r"<!-- tried: file (\S+) -->", text)  # by the page's reader
     for code in re.findall(r"`([^`\n]+)`", re.sub(r"(?ms)^```.*?^```$", "", text)):
         paths = re.findall(rf"(?<![\w./:~-])(?:{TOP})/[\w./*-]*", code)
         paths = [path for path in paths if not KEY.fullmatch(path)]
@@ -47,7 +48,7 @@ def missing(text: str) -> list[str]:
             path for path in paths
             if path.rstrip("/.") not in FILES | FOLDERS and not any(ROOT.glob(path.rstrip("/.")))
         ]  # fmt: skip
-        found += [name for name in alone if name not in NAMES]
+        found += [name for name in alone if name not in NAMES and name not in created]
     return found
 
 

@@ -32,7 +32,7 @@ from raft.errors import BindingMissing, DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
-from raft.types import GroupId, GroupUuid, NodeId
+from raft.types import GroupUuid
 from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
@@ -47,10 +47,13 @@ from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Un
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.limits import SHARDS_DEFAULT
+from shardkv.node import promotion
 from shardkv.node.assembly import GroupServices
 from shardkv.node.compaction import Compactor, compact_embedded
 from shardkv.node.embedded_client import EmbeddedClerk
 from shardkv.node.embedded_reads import EmbeddedReads
+from shardkv.node.promotion import GROUP as GROUP
+from shardkv.node.promotion import NODE as NODE
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
@@ -58,11 +61,8 @@ from shardkv.util.closing import run_shielded
 
 log = logging.getLogger("shardkv.embedded")
 
-NODE: Final = NodeId("embedded")
-"""The node name of an embedded store. A directory with any other node name is rejected."""
 MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
 """An in-memory store keeps its Raft log short: flushes are free, and there are no followers."""
-GROUP: Final = GroupId(1)
 BOOTSTRAP_SECONDS: Final = 30.0
 STARTUP_EXPIRY_SECONDS: Final = 1.0
 """How long opening may spend deleting keys that expired while the store was closed.
@@ -178,6 +178,7 @@ async def _open_on_disk(
             if not node_directory.exists(directory):
                 loop = asyncio.get_running_loop()
                 await loop.run_in_executor(None, _create_directory, directory, shards)
+            promotion.check_not_in_cluster(directory)
             stack.callback(node_directory.NodeLock(directory, takes_over=not is_shared).release)
             node = await stack.enter_async_context(
                 _open_locked(directory, shards, timeout, is_shared)
@@ -201,6 +202,8 @@ def _in_use_error(directory: Path, error: DataInUse) -> StoreInUse:
             f"the store is already open in {holder}. Close it there, or pass shared=True to every "
             "shardkv.open of it"
         )
+        if addresses := promotion.client_addresses(directory):
+            reason += f". If that is `shardkv node`, connect to {','.join(addresses)} instead"
     return StoreInUse(os.fspath(directory), reason)
 
 
@@ -220,7 +223,9 @@ async def _open_locked(
             f"{directory}: belongs to node {identity.node} of a cluster; start it with "
             "`shardkv node`, or open another directory"
         )
-    settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
+    # A store opens no port, so a public address that was saved by `shardkv node` needs no TLS.
+    file = directory / node_directory.SETTINGS_FILE
+    settings = sources.load(flags={"insecure_listen": "true"}, file=file)
     check_shards(directory, shards, shard_count.read_saved(directory))
     failures = _StorageFailureHandler()
     closing = AsyncExitStack()  # closes in reverse order
@@ -234,6 +239,7 @@ async def _open_locked(
                 on_failure=failures.on_failure,
             )
             closing.push_async_callback(databases.close)
+            promotion.check_sole_member(directory, databases.log_store)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
             has_disk_space = ReopenReserve(directory, lambda: disk_usage(directory), clock)

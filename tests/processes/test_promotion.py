@@ -11,6 +11,7 @@ import pytest
 
 import shardkv
 from shardkv.datadir import node_directory
+from shardkv.node import promotion
 from tests.support.certs import Authority
 from tests.support.console_blocks import Command
 from tests.support.documented_procedures import Act, Reader, steps_of
@@ -180,7 +181,8 @@ def test_a_store_that_ran_as_a_single_node_can_move_and_still_opens(cluster: Clu
     for address, flags in ((one, ["--client", one]), (other, ["--client", other]), (other, [])):
         node = cluster.start_node(store, *flags)
         assert cluster.cli("get", "key", "--endpoints", address, "--timeout", "30").status == 0
-        with pytest.raises(shardkv.StoreInUse):
+        wait_for(lambda at=address: promotion.client_addresses(store) == [at], "registration")
+        with pytest.raises(shardkv.StoreInUse, match=f"connect to {address}"):
             shardkv.open(store)
         kill(node)
         with shardkv.open(store) as kv:

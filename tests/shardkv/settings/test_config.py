@@ -74,7 +74,7 @@ def test_precedence_is_flag_then_environment_then_file_then_default(
                      id="dead before it is suspect"),
         pytest.param("log_level: loud", "must be one of debug, info", id="no such level"),
         pytest.param("insecure_listen: maybe", "must be true or false", id="no boolean"),
-        pytest.param("client: 127.0.0.1:7401", "three different addresses", id="peer's port"),
+        pytest.param("peer: 127.0.0.1:7400", "three different addresses", id="peer's port"),
         pytest.param("client: 0.0.0.0:7400", "without TLS", id="public without TLS"),
         pytest.param("peer: 10.0.0.1:7401", "without TLS", id="a public peer port"),
         pytest.param("http: '[::]:7402'", "without TLS", id="a public HTTP port"),
