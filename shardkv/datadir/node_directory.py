@@ -354,6 +354,18 @@ def save_endpoints(directory: Path, addresses: Sequence[str]) -> None:
         log.warning("failed to write %s: %s", directory / ENDPOINTS_FILE, error)
 
 
+def read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
+    """Return each node's saved addresses, the client address first, or {} if the file is lost."""
+    try:
+        lines = file.read_text(encoding="utf-8").splitlines()
+    except FileNotFoundError:
+        return {}
+    except (OSError, UnicodeDecodeError) as error:
+        log.warning("failed to read %s: %s", file, error)
+        return {}
+    return {words[0]: tuple(words[1:]) for line in lines if (words := line.split())}
+
+
 def load_endpoints(directory: Path) -> list[str]:
     """Return the addresses saved by `save_endpoints`, skipping invalid lines."""
     try:

@@ -21,7 +21,6 @@ from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.node_directory import ENDPOINTS_FILE, NODES_FILE, RESTARTS_FILE, SETTINGS_FILE
 from shardkv.datadir.offline import last_membership
 from shardkv.errors import DataUnusable
-from shardkv.node.auth.peer_admission import read_nodes_file
 from shardkv.settings import sources
 from shardkv.settings.sources import RawValue, Settings
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -203,7 +202,7 @@ def check_sole_member(directory: Path, log_store: LogStore) -> None:
 
 def client_addresses(directory: Path) -> list[str]:
     """Return the last known client addresses of all nodes in the directory's cluster."""
-    registered = read_nodes_file(directory / NODES_FILE).values()
+    registered = node_directory.read_nodes_file(directory / NODES_FILE).values()
     known = [addresses[0] for addresses in registered if addresses and addresses[0] != NODE]
     return known or node_directory.load_endpoints(directory)
 

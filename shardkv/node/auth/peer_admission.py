@@ -59,6 +59,7 @@ from shardctrler.codec import BadConfig
 from shardctrler.commands import RegisterNode, Request, UpdateMembers, decode_command
 from shardkv.access.rpc_table import NODES_ONLY
 from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.node_directory import read_nodes_file
 from shardkv.node.peer_directories import NODES_FILE as NODES_FILE
 from shardkv.settings.tls_contexts import covers
 from shardkv.settings.values import host_of
@@ -141,18 +142,6 @@ class KnownNodes:
 
 def _hosts(addresses: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(host_of(address) for address in addresses if address))
-
-
-def read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
-    """Return each node's saved addresses, the client address first, or {} if the file is lost."""
-    try:
-        lines = file.read_text(encoding="utf-8").splitlines()
-    except FileNotFoundError:
-        return {}
-    except (OSError, UnicodeDecodeError) as error:
-        log.warning("failed to read %s: %s", file, error)
-        return {}
-    return {words[0]: tuple(words[1:]) for line in lines if (words := line.split())}
 
 
 def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
