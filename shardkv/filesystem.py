@@ -32,6 +32,7 @@ from fsspec.utils import isfilelike, other_paths, stringify_path
 
 import shardkv
 from labrpc.system.support import register_at_fork
+from labrpc.system.threads import StorageThread
 from raft import file_checks
 from shardkv import sync
 from shardkv.client import credentials
@@ -683,8 +684,8 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         if self._shared_store is None:
             return
         end = self.discard if self.closed or self._is_interrupted else self.close
-        # The loop's thread must not wait for itself.
-        if isinstance(threading.current_thread(), LoopThread):
+        # A store's own threads must not wait for it.
+        if isinstance(threading.current_thread(), LoopThread | StorageThread):
             threading.Thread(target=end).start()
         else:
             end()

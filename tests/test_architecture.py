@@ -97,6 +97,7 @@ NOT_SIMULATED: Final = (
     "shardkv/cluster/backup/restore.py",
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
+    "shardkv/client/dropped_stores.py",
     "shardkv/client/import_export.py",
     "shardkv/client/lazy.py",
     "shardkv/client/loop_thread.py",

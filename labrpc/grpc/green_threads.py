@@ -27,6 +27,14 @@ def is_monkey_patched() -> bool:
     return _patched_by_gevent() or _patched_by_eventlet()
 
 
+def is_in_gevent_hub() -> bool:
+    """Return whether the caller runs in gevent's scheduler, which cannot wait on a socket."""
+    hub = getattr(sys.modules.get("gevent.hub"), "Hub", None)
+    if hub is None:
+        return False
+    return isinstance(sys.modules["greenlet"].getcurrent(), hub) and _patched_by_gevent()
+
+
 def _patched_by_gevent() -> bool:
     gevent = sys.modules.get("gevent.monkey")
     return gevent is not None and any(map(gevent.is_module_patched, _PATCHED_MODULES))

@@ -38,6 +38,7 @@ from typing import Final, NamedTuple, NoReturn
 from zlib import crc32
 
 from labrpc.system.durability import sync_directory, sync_file
+from labrpc.system.threads import StorageThread
 from raft import file_checks
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import DataUnusable
@@ -374,7 +375,7 @@ class LargeValues:
     def _queue_removal(self, files: list[int]) -> None:
         if self._remover is None:
             name = f"leveldb-{self._directory.parent.name}-large"
-            self._remover = Thread(target=self._run_remover, name=name, daemon=True)
+            self._remover = StorageThread(target=self._run_remover, name=name, daemon=True)
             self._remover.start()
         self._removals_started += 1
         self._removals.put(files)

@@ -4,8 +4,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from queue import SimpleQueue
-from threading import Thread
 
+from labrpc.system.threads import StorageThread
 from raft.errors import StorageFailed
 
 Job = Callable[[], None]
@@ -17,7 +17,7 @@ class Worker:
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[tuple[asyncio.AbstractEventLoop, Job, Done] | None] = SimpleQueue()
-        self._runner = Thread(target=self._run, name=name, daemon=True)
+        self._runner = StorageThread(target=self._run, name=name, daemon=True)
         self._runner.start()
 
     def submit(self, job: Job, done: Done) -> None:

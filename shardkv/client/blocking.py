@@ -23,9 +23,9 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from types import GenericAlias
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, get_args
 
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.interrupts import is_interrupt
@@ -58,6 +58,21 @@ class LoopCaller(Protocol):
     def __call__(
         self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> T: ...
+
+
+class Cleanup(Generic[T]):
+    """Work for a `LoopCaller` that releases something, and that a finalizer may request.
+
+    On a thread that cannot wait for the loop, the work is only scheduled, and the result is None.
+    """
+
+    def __init__(
+        self, work: Callable[P, Awaitable[T]], *arguments: P.args, **kwargs: P.kwargs
+    ) -> None:
+        self._work = partial(work, *arguments, **kwargs)
+
+    def __call__(self) -> Awaitable[T | None]:
+        return self._work()
 
 
 class BlockingWrapper(Protocol[Wrapped_co]):

@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from shardkv.client import watches
-from shardkv.client.blocking import LoopCaller
+from shardkv.client.blocking import Cleanup, LoopCaller
 from shardkv.coordination import Change
 from shardkv.errors import Closed
 
@@ -77,7 +77,7 @@ class Watch(Iterator[Change]):
     def close(self) -> None:
         """Close the watch. Further calls have no effect."""
         with suppress(Closed):  # Closing the store has already closed the watch.
-            self._on_loop(self._watch.aclose)
+            self._on_loop(Cleanup(self._watch.aclose))
 
     def __enter__(self) -> "Watch":
         return self

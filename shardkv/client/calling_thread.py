@@ -109,7 +109,7 @@ class CallingThread:
         self._tracer, self._contexts = self._engine.shared.tracer, self._engine.shared.contexts
         self._leaders = self._engine.shared.leaders
         self._threads: set[int] = set()  # Threads that are currently in a call.
-        self._inbox = Inbox()
+        self._inbox, self._loop_thread = Inbox(), get_ident()
         self._follower_reads = FollowerReads(self._engine.network.rng)
         self._loop = asyncio.get_running_loop()
         self._clock_offset = self._loop.time() - monotonic()  # Sessions use the loop's clock.
@@ -302,7 +302,7 @@ class CallingThread:
             self._threads.add(thread)
             is_crowded = len(self._threads) > THREADS_MAX
             result = None
-            if is_crowded:
+            if is_crowded or thread == self._loop_thread:  # The inbox refuses the loop's thread.
                 result = _NOT_SENT
             elif (
                 self._follower_reads.choices and pending.op is None and pending.read_session is None

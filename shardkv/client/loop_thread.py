@@ -3,6 +3,10 @@
 All cluster clients of a process share one loop, which is never closed. gRPC keeps a reference to
 every loop that it was used on while any client is open, and may still call into a loop after its
 client is closed.
+
+The garbage collector runs a program's finalizers on any thread, including the loop's thread and the
+storage threads that the loop waits for. Those threads never wait for the loop or take a store's
+lock: they schedule a `Cleanup` or a close, and their other calls are refused.
 """
 
 import asyncio
@@ -16,14 +20,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
 from labrpc import clock
 from labrpc.grpc import green_threads
 from labrpc.system.support import SIGNALS_INTERRUPT_LOCKS
-from raft.host.background import cancel_and_wait
+from labrpc.system.threads import StorageThread
+from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.client import simulation_hooks
+from shardkv.client.blocking import Cleanup
 from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
@@ -40,6 +46,16 @@ it between releasing the GIL and going to sleep, and a signal that arrives then 
 On Windows, no signal does, so the callers of a cluster client wake up too.
 """
 _JOB_WAIT_SECONDS: Final = -1 if SIGNALS_INTERRUPT_LOCKS else SIGNAL_CHECK_SECONDS
+DROP_SECONDS: Final = 2.0
+"""How long a finalizer waits for an embedded store to close. It may have interrupted code that
+holds a lock that closing needs, such as that of a logging handler.
+"""
+_POLL_SECONDS: Final = 0.001
+OWN_THREAD_MESSAGE: Final = (
+    "cannot wait for the store on one of its own threads, where the garbage collector may run "
+    "`__del__` methods and end generators: nothing was done. Make this call outside of a finalizer "
+    "or callback, or pass it to another thread"
+)
 
 Tasks = WeakSet["asyncio.Task[Any]"]
 _store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
@@ -159,7 +175,8 @@ class Inbox:
             raise Forked(forks.FORKED_MESSAGE)
         if sys.is_finalizing():
             raise Closed("the interpreter is shutting down")
-        assert threading.get_ident() != self._thread, "the loop must not wait for itself"
+        if threading.get_ident() == self._thread:
+            raise InvalidArgument(OWN_THREAD_MESSAGE)
         job = _Job(begin)
         try:
             self._jobs.append(job)
@@ -291,6 +308,7 @@ def _acquired_lock() -> "threading.Lock | green_threads.OneShotEvent":
 
 
 _shared: dict[int, LoopThread] = {}
+_unreleased: "set[RunningStore[Any]]" = set()
 _creation_locks: dict[int, threading.RLock] = {}
 
 
@@ -317,6 +335,26 @@ def shared_loop_thread() -> LoopThread:
                 raise
             _shared[os.getpid()] = thread
         return thread
+
+
+def _must_not_wait_for(thread: LoopThread | None) -> bool:
+    """Return whether the calling thread could deadlock by waiting for a loop that has started."""
+    current = threading.current_thread()
+    if current is thread or isinstance(current, StorageThread) or green_threads.is_in_gevent_hub():
+        return True
+    # Under gevent and eventlet, the loop runs in a native thread that `threading` does not know.
+    return thread is not None and asyncio._get_running_loop() is thread.loop
+
+
+def check_can_open(*, is_client: bool) -> None:
+    """Raise `InvalidArgument` if the calling thread must not wait for a store to open."""
+    if _must_not_wait_for(_shared.get(os.getpid()) if is_client else None):
+        raise InvalidArgument(OWN_THREAD_MESSAGE)
+
+
+def unreleased_stores() -> "list[RunningStore[Any]]":
+    """Return the stores of this process that are open or are still closing."""
+    return [store for store in _unreleased.copy() if store.process == os.getpid()]
 
 
 def _tracking_task_factory(
@@ -349,11 +387,14 @@ class RunningStore(Generic[Client]):
             is_client: Whether this is a cluster client, which uses the process's shared loop.
             is_embedded: Whether this is an embedded store, whose loop needs no sockets.
         """
+        check_can_open(is_client=is_client)
         self.process = os.getpid()
         # Reentrant because a signal handler may call or close the store.
         self._lock = threading.RLock()
         self.is_closed = False
         self._lifecycle_tasks: list[asyncio.Task[Any]] = []  # They open or close the store.
+        self._first_closer = threading.Lock()  # Never waited for, and never released.
+        self._cleanups: set[asyncio.Task[None]] = set()  # No caller waits for these.
         self._waiting_threads: set[int] = set()
         self._entered = False
         self._tasks: Tasks = WeakSet()
@@ -371,6 +412,7 @@ class RunningStore(Generic[Client]):
                 self._thread.start_loop()
             self._manager = self._wait_for(self._submit(_call, opening))
             self.client = self._wait_for(self._submit(self._open_store))
+            _unreleased.add(self)
         except BaseException:
             self._shut_down()
             raise
@@ -381,6 +423,7 @@ class RunningStore(Generic[Client]):
         Raises:
             Closed: The store is closed.
             Forked: The store was opened by another process.
+            InvalidArgument: This is one of the store's own threads, and `work` is not a `Cleanup`.
         """
         if simulation_hooks.simulator is not None:
             simulation_hooks.simulator.check_call(is_client=self._is_client)
@@ -390,6 +433,11 @@ class RunningStore(Generic[Client]):
             raise Closed() if self.is_closed else Forked(forks.FORKED_MESSAGE)
         if sys.is_finalizing():
             raise Closed("the interpreter is shutting down")
+        if _must_not_wait_for(self._thread):
+            if not isinstance(work, Cleanup):
+                raise Closed() if self.is_closed else InvalidArgument(OWN_THREAD_MESSAGE)
+            self.schedule(work)
+            return cast(T, None)
         with self._lock:
             if self.is_closed:
                 raise Closed()
@@ -420,10 +468,12 @@ class RunningStore(Generic[Client]):
             return
         if sys.is_finalizing():
             return
+        if _must_not_wait_for(self._thread):
+            self._close_soon()
+            return
         with self._lock:
-            if self.is_closed:
+            if not self._mark_closed():
                 return
-            self.is_closed = True
         try:
             closing = self._submit(self._close_store)
             try:
@@ -434,11 +484,96 @@ class RunningStore(Generic[Client]):
         finally:
             self._shut_down()
 
+    def _mark_closed(self) -> bool:
+        """Refuse further calls. Return True to exactly one caller, which must close the store."""
+        self.is_closed = True
+        return self._first_closer.acquire(blocking=False)
+
+    @property
+    def is_released(self) -> bool:
+        """Whether closing has finished."""
+        return self not in _unreleased
+
+    def _is_usable(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> bool:
+        # The default argument outlives this module's globals during interpreter shutdown.
+        return not is_finalizing() and not self.is_closed and os.getpid() == self.process
+
+    def schedule(self, cleanup: Callable[[], Awaitable[object]]) -> None:
+        """Start a cleanup without waiting, unless the store is closed. A failure is logged."""
+        if self._is_usable():
+            with contextlib.suppress(RuntimeError):  # Another thread has just closed the loop.
+                self._thread.loop.call_soon_threadsafe(self._start_cleanup, cleanup)
+
+    def _start_cleanup(self, cleanup: Callable[[], Awaitable[object]]) -> None:
+        async def run() -> None:
+            await cleanup()
+
+        if self._entered:
+            _store_tasks.set(self._tasks)
+            task = start_background_task(run(), "failed to release a garbage-collected object")
+            self._cleanups.add(task)
+            task.add_done_callback(self._cleanups.discard)
+
+    async def _finish_cleanups(self) -> None:
+        if self._cleanups:
+            await asyncio.wait(self._cleanups, timeout=CLOSE_SECONDS)
+
+    def wait_for_cleanups(self) -> None:
+        """Wait for the scheduled cleanups, and for the end of closing if it has begun."""
+        if _must_not_wait_for(self._thread) or simulation_hooks.simulator is not None:
+            return
+        with contextlib.suppress(Closed):  # Closing waits for the cleanups too.
+            self.run(self._finish_cleanups)
+        if self.is_closed:
+            self._wait_until_released(2 * CLOSE_SECONDS)
+
+    def close_dropped(self) -> None:
+        """Close the store from a finalizer, on any thread. A forked process leaves it open.
+
+        The program's own threads wait for an embedded store, because their next step may be to
+        delete its directory or to pass it to another process.
+        """
+        if not self._is_usable():
+            return
+        self._close_soon()
+        is_own_thread = isinstance(threading.current_thread(), LoopThread | StorageThread)
+        if not self._is_client and not is_own_thread and simulation_hooks.simulator is None:
+            self._wait_until_released(DROP_SECONDS)
+
+    def _wait_until_released(self, seconds: float) -> None:
+        deadline = clock.monotonic() + seconds
+        while not self.is_released and clock.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+
+    def _close_soon(self) -> None:
+        if self._mark_closed():
+            self._thread.loop.call_soon_threadsafe(self._start_closing)
+
+    def _start_closing(self) -> None:
+        _store_tasks.set(self._tasks)
+        self._closing = start_background_task(self._close_on_loop(), "failed to close a store")
+        if not self._is_client:
+            self._closing.add_done_callback(lambda _: self._thread.loop.stop())
+
+    async def _close_on_loop(self) -> None:
+        # A thread that found the store open must submit its work before the loop stops.
+        while not self._is_client and not self._is_lock_free():  # noqa: ASYNC110 - a thread's lock
+            await asyncio.sleep(_POLL_SECONDS)
+        try:
+            await asyncio.create_task(self._close_store())
+        finally:
+            await self._cancel_remaining()
+            _unreleased.discard(self)
+
+    def _is_lock_free(self) -> bool:
+        if is_free := self._lock.acquire(blocking=False):
+            self._lock.release()
+        return is_free
+
     def _submit(
         self, work: Callable[P, Awaitable[T]], *arguments: P.args, **kwargs: P.kwargs
     ) -> LoopResult[T]:
         """Submit work to the loop. Raise `RuntimeError` if the loop is closed."""
-        assert threading.current_thread() is not self._thread, "the loop must not wait for itself"
         return LoopResult(partial(work, *arguments, **kwargs), self._thread.loop, self._tasks)
 
     # A half-open or half-closed store could not be reopened until the process exits. If the next
@@ -453,6 +588,7 @@ class RunningStore(Generic[Client]):
 
     async def _close_store(self) -> None:
         self._track_lifecycle_task()
+        await self._finish_cleanups()
         if self._entered:
             self._entered = False
             await self._manager.__aexit__(None, None, None)
@@ -474,21 +610,21 @@ class RunningStore(Generic[Client]):
         finally:
             self._waiting_threads.discard(threading.get_ident())
 
+    async def _cancel_remaining(self) -> None:
+        if unfinished := [task for task in self._lifecycle_tasks if not task.done()]:
+            await asyncio.wait(unfinished, timeout=CLOSE_SECONDS)
+        await self._close_store()  # The store may have opened just as its caller gave up.
+        tasks = self._tasks if self._is_client else asyncio.all_tasks()
+        await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
+
     def _shut_down(self) -> None:
         """Cancel the store's remaining tasks, and stop the loop's thread unless it is shared."""
-
-        async def cancel_remaining() -> None:
-            if unfinished := [task for task in self._lifecycle_tasks if not task.done()]:
-                await asyncio.wait(unfinished, timeout=CLOSE_SECONDS)
-            await self._close_store()  # The store may have opened just as its caller gave up.
-            tasks = self._tasks if self._is_client else asyncio.all_tasks()
-            await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
-
         if not self._is_client and not self._thread.needs_stop():
             return
         try:
-            self._submit(cancel_remaining).result(2 * CLOSE_SECONDS)
+            self._submit(self._cancel_remaining).result(2 * CLOSE_SECONDS)
         finally:
+            _unreleased.discard(self)
             if not self._is_client:
                 self._thread.stop_loop(CLOSE_SECONDS)
 

@@ -1,9 +1,11 @@
 """The blocking client's read cache, which wraps that of `cache.py`."""
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
-from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking
+from shardkv.client.blocking import BlockingWrapper, Cleanup, LoopCaller, blocking
+from shardkv.client.dropped_stores import StoreHandle, WhenFreed
 from shardkv.client.recipes import cache as caches
 from shardkv.client.recipes.cache import Default
 from shardkv.errors import Closed
@@ -16,7 +18,7 @@ class Cache:
     """A client-side read cache for the keys under a prefix, returned by `Store.cache`.
 
     It can be shared between threads, and a forked process starts its own copy. It is closed at the
-    end of a `with` block, by `close`, or when its store is closed.
+    end of a `with` block, by `close`, when it is garbage-collected, or when its store is closed.
     """
 
     def __init__(
@@ -32,6 +34,7 @@ class Cache:
         self._arguments = prefix, mib, max_age
         # A parent process's cache is never closed here, because its event loop is gone.
         self._caches: dict[RecipeStore, caches.Cache] = {}
+        self._closer: WhenFreed | None = None
         if not lazy:  # Otherwise the first read starts the watch, as it does after a fork.
             self._on_loop(self._wrapped.__aenter__)
 
@@ -65,7 +68,7 @@ class Cache:
         """Stop the watch and drop all cached values. Further calls have no effect."""
         with suppress(Closed):  # Closing the store has already closed the cache.
             if self._caches:  # A lazy client must not connect only for this.
-                self._on_loop(self._wrapped.aclose)
+                self._on_loop(Cleanup(self._wrapped.aclose))
 
     def __enter__(self) -> "Cache":
         return self
@@ -80,9 +83,11 @@ class Cache:
     @property
     def _wrapped(self) -> caches.Cache:
         clerk = self._store._wrapped
-        return self._caches.get(clerk) or self._on_loop(self._create_cache, clerk)
+        return self._caches.get(clerk) or self._on_loop(self._create_cache, clerk, self._on_loop)
 
-    async def _create_cache(self, clerk: "RecipeStore") -> caches.Cache:
+    async def _create_cache(self, clerk: "RecipeStore", on_loop: LoopCaller) -> caches.Cache:
         if clerk not in self._caches:  # Two threads may have requested it.
-            self._caches[clerk] = caches.Cache(clerk, *self._arguments)
+            cache = self._caches[clerk] = caches.Cache(clerk, *self._arguments)
+            if isinstance(on_loop, StoreHandle):
+                self._closer = WhenFreed(partial(on_loop.running.schedule, cache.aclose))
         return self._caches[clerk]

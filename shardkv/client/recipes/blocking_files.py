@@ -8,6 +8,7 @@ import dis
 import io
 import sys
 import warnings
+import weakref
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
@@ -182,7 +183,9 @@ class FileWriter(io.BufferedIOBase):
         self._on_loop = on_loop
         self._buffer = bytearray()
         self._size = 0
+        self._is_abandoned = False
         self._prior_error = sys.exception()
+        self._reachable = weakref.ref(self)  # The collector clears it before any finalizer runs.
         self.version = 0
         """The new version of the key after the file is closed, and 0 before that."""
 
@@ -249,7 +252,7 @@ class FileWriter(io.BufferedIOBase):
                 interrupted.
             OutcomeUnknown: The file may or may not have been published.
         """
-        if self.closed:
+        if self.closed or self._is_abandoned:  # `__del__` discards an abandoned file.
             return
         if self.is_left_by_error():
             self.discard()
@@ -281,6 +284,14 @@ class FileWriter(io.BufferedIOBase):
             self.close()
         else:
             self.discard()
+
+    def _dealloc_warn(self, wrapper: object) -> None:
+        """Note whether the file is garbage too. The finalizers of `io`'s wrappers call this.
+
+        They close the file next, which would publish it if they run before the file's finalizer.
+        """
+        if self._reachable() is None:
+            self._is_abandoned = True
 
     def __del__(self) -> None:
         """Discard a file that was never closed, because it may be incomplete."""

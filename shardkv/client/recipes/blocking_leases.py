@@ -7,7 +7,7 @@ from contextlib import suppress
 from types import TracebackType
 
 from raft.host.background import start_background_task
-from shardkv.client.blocking import LoopCaller, blocking
+from shardkv.client.blocking import Cleanup, LoopCaller, blocking
 from shardkv.client.recipes import leases
 from shardkv.errors import Closed, Forked, InvalidArgument
 
@@ -49,13 +49,13 @@ class Lease:
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._on_loop(self._close)
+            self._on_loop(Cleanup(self._close))
         except Forked:
             return  # The parent process still holds the lease.
         except BaseException:
             with suppress(Closed):
                 # A signal may have arrived before the loop started the call.
-                self._on_loop(self._close)
+                self._on_loop(Cleanup(self._close))
             raise
 
     put = blocking(leases.Lease.put)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 from raft.host.background import start_background_task
 from shardkv.client.blocking import (
+    Cleanup,
     LoopCaller,
     Transaction,
     blocking,
@@ -59,7 +60,11 @@ class HeldLock:
     async def _check(self) -> None:
         self._wrapped.check()
 
-    release = blocking(locks.HeldLock.release)
+    def release(self) -> bool:
+        was_held = self._on_loop(Cleanup(self._wrapped.release))
+        return not self.lost.is_set() if was_held is None else was_held
+
+    release.__doc__ = locks.HeldLock.release.__doc__
     txn = blocking_with_iterables(locks.HeldLock.txn)
     put = blocking(locks.HeldLock.put)
     append = blocking(locks.HeldLock.append)
@@ -152,13 +157,13 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         try:
-            self._on_loop(self._release, kind is not None)
+            self._on_loop(Cleanup(self._release, kind is not None))
         except Forked:
             return  # The parent process still holds the lock.
         except BaseException:
             with suppress(Closed):
                 # A signal may have arrived before the loop started the call.
-                self._on_loop(self._release, True)
+                self._on_loop(Cleanup(self._release, True))
             raise
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.

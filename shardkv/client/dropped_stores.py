@@ -1,0 +1,90 @@
+"""Close a blocking store once the program no longer refers to it.
+
+A store's event loop keeps its `RunningStore` alive. The program's objects therefore share a
+`StoreHandle`, which the loop refers to only during a call or while a lock or lease is held.
+"""
+
+import gc
+import time
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, ParamSpec, TypeVar
+
+from shardkv.client.loop_thread import RunningStore, unreleased_stores
+from shardkv.errors import StoreInUse
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+COLLECTIONS: Final = 2
+"""The first collection ends abandoned `with` blocks, and the second frees their store."""
+COLLECT_ATTEMPTS: Final = 100
+COLLECT_PAUSE_SECONDS: Final = 0.01
+
+
+class WhenFreed:
+    """Calls a function when this object is freed, after the finalizers of its owners.
+
+    The collector finalizes the objects of a cycle in any order, and their finalizers may still use
+    the store. An object that is created during a collection is not part of it, so it is finalized
+    only when the cycle is taken apart, after all of those have returned.
+    """
+
+    def __init__(self, function: Callable[[], None], *, is_last: bool = False) -> None:
+        self._function, self._is_last = function, is_last
+
+    def __del__(self) -> None:
+        if self._is_last:
+            self._function()
+        else:
+            self._successor = type(self)(self._function, is_last=True)
+
+
+class StoreHandle:
+    """The `LoopCaller` of a store and of every object from it. Freeing it closes the store."""
+
+    def __init__(self, running: RunningStore[Any]) -> None:
+        self.running = running
+        self._closer = WhenFreed(running.close_dropped)
+
+    def __call__(
+        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
+    ) -> T:
+        return self.running.run(work, *arguments, **kwargs)
+
+
+def open_reclaiming(open_store: Callable[[], T]) -> T:
+    """Open a store. If its directory is in use, close the dropped stores and try again."""
+    others = unreleased_stores()
+    try:
+        return open_store()
+    except StoreInUse:
+        if not others or not _close_dropped(others):
+            raise
+    return open_store()
+
+
+def _close_dropped(stores: list[RunningStore[Any]]) -> bool:
+    """Close the stores that only garbage refers to. Return whether any of `stores` is closed."""
+    for store in stores:
+        store.wait_for_cleanups()
+    for _ in range(COLLECTIONS):
+        _collect()
+        for store in stores:
+            store.wait_for_cleanups()
+    return any(store.is_released for store in stores)
+
+
+class _Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+def _collect() -> None:
+    """Run a full collection. `gc.collect` does nothing while another thread is collecting."""
+    for _ in range(COLLECT_ATTEMPTS):
+        garbage = weakref.ref(_Cycle())
+        gc.collect()
+        if garbage() is None:
+            return
+        time.sleep(COLLECT_PAUSE_SECONDS)
