@@ -30,10 +30,14 @@ class WhenFreed:
     only when the cycle is taken apart, after all of those have returned.
     """
 
+    _function: Callable[[], None] | None = None  # Ctrl-C may interrupt `__init__`.
+
     def __init__(self, function: Callable[[], None], *, is_last: bool = False) -> None:
         self._function, self._is_last = function, is_last
 
     def __del__(self) -> None:
+        if self._function is None:
+            return
         if self._is_last:
             self._function()
         else:

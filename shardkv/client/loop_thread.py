@@ -379,6 +379,7 @@ class RunningStore(Generic[Client]):
         *,
         is_client: bool,
         is_embedded: bool = False,
+        on_open: "Callable[[RunningStore[Client]], None]",
     ) -> None:
         """Open the store, and propagate any error.
 
@@ -386,6 +387,7 @@ class RunningStore(Generic[Client]):
             opening: Returns the context manager of the asyncio client.
             is_client: Whether this is a cluster client, which uses the process's shared loop.
             is_embedded: Whether this is an embedded store, whose loop needs no sockets.
+            on_open: Called last, while an interrupt would still close the store again.
         """
         check_can_open(is_client=is_client)
         self.process = os.getpid()
@@ -413,7 +415,9 @@ class RunningStore(Generic[Client]):
             self._manager = self._wait_for(self._submit(_call, opening))
             self.client = self._wait_for(self._submit(self._open_store))
             _unreleased.add(self)
+            on_open(self)
         except BaseException:
+            self._mark_closed()
             self._shut_down()
             raise
 

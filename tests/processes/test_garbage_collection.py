@@ -23,7 +23,7 @@ import shardkv
 from raft.disk.worker import Worker
 from shardkv.client.blocking import ROWS_PER_FETCH
 from shardkv.protocol.files import CHUNK_BYTES
-from tests.support.processes import wait_for
+from tests.support.processes import processes_naming, wait_for
 
 pytestmark = [
     pytest.mark.slow,
@@ -350,6 +350,16 @@ def test_directory_can_be_opened_right_after_the_drop(world: World, thread: str)
     with pytest.raises(shardkv.StoreInUse):
         world.open()
     assert kv.holder(world.name) is None
+
+
+def test_dropped_shared_store_lets_its_node_exit(tmp_path: Path) -> None:
+    in_cycle(shardkv.open(tmp_path))
+    in_cycle(shardkv.open(tmp_path, shared=True))
+    shardkv.open(tmp_path).put("key", "value")
+
+    assert shardkv.open(tmp_path, shared=True).get("key") == b"value"
+
+    wait_for(lambda: not processes_naming(tmp_path), "the exit of the node")
 
 
 FORKS = """
