@@ -35,6 +35,8 @@ from bench.stores import OURS
 SQLITE: Final = "sqlite3"
 DISKCACHE: Final = "diskcache"
 VALUE_BYTES: Final = 100
+BUSY_SECONDS: Final = 60
+"""How long SQLite waits for another writer. This is also diskcache's default."""
 BULK_KEYS: Final = 1000
 LISTED_KEYS: Final = 10
 """The keys are decimal numbers, so this many share a prefix without the last digit."""
@@ -53,8 +55,8 @@ class Subject(NamedTuple):
 
 
 @contextmanager
-def open_shardkv(path: Path) -> Iterator[Subject]:
-    with shardkv.open(path) as kv:
+def open_shardkv(path: Path, *, shared: bool = False) -> Iterator[Subject]:
+    with shardkv.open(path, shared=shared) as kv:
         yield Subject(
             kv.get, kv.put, kv.put_many, lambda prefix: [*kv.list(prefix, values=True)], kv.compact
         )
@@ -62,10 +64,10 @@ def open_shardkv(path: Path) -> Iterator[Subject]:
 
 @contextmanager
 def open_sqlite(path: Path) -> Iterator[Subject]:
-    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+    with closing(sqlite3.connect(path, isolation_level=None, timeout=BUSY_SECONDS)) as db:
         db.execute("PRAGMA journal_mode=WAL")
         db.execute("PRAGMA synchronous=FULL")
-        db.execute("CREATE TABLE kv (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID")
+        db.execute("CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID")
 
         def get(key: str) -> object:
             return db.execute("SELECT value FROM kv WHERE key = ?", (key,)).fetchone()[0]

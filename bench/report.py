@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 from bench.builds import ROOT
 from bench.measuring import RESULTS
-from bench.pages import bulk, embedded, features, headline, listing, sizing
+from bench.pages import bulk, embedded, features, headline, listing, shared, sizing
 from bench.pages.tables import Found, Section
 
 PAGE: Final = ROOT / "docs/performance.md"
@@ -51,7 +51,7 @@ Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` 
 To repeat another section, run its command with `.venv/bin/python`, and then
 `python -m bench.report`. Transactions, locks and watches include etcd if `golang-go` and
 `golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`,
-and the embedded one needs `make dev`.
+and the embedded and shared ones need `make dev`.
 """
 
 Results: TypeAlias = Mapping[str, Found]
@@ -75,6 +75,7 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "listing": ("bench.listing", listing.listing),
     "range-delete": ("bench.range_delete", listing.range_delete),
     "embedded": ("bench.embedded", embedded.embedded),
+    "shared": ("bench.shared", shared.shared),
     "backup": ("bench.backup", features.backup),
     "gateway": ("bench.gateway", features.gateway),
     "redis-collections": ("bench.redis_collections", features.redis_collections),

@@ -1,0 +1,127 @@
+"""Measure a store that several processes share, beside sqlite3 and diskcache.
+
+    python -m bench.shared [--keys 10000] [--rounds 5] [--seconds 1] [--processes 1 8]
+
+The stores are set up as in `bench.embedded`, so every write is synced, but shardkv is opened with
+`shared=True`. In each round, the processes put or get random keys on every store in turn, one call
+at a time. A call that is still waiting at the end is completed and counted. A process that waits
+long makes few calls, so read the maximum latency together with p99.
+
+`shared_startup.py` measures the time to open the store, and the memory of its node.
+"""
+
+import argparse
+import multiprocessing
+import sqlite3
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from importlib.metadata import version
+from itertools import product
+from multiprocessing.connection import Connection
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from bench.embedded import DISKCACHE, SQLITE, VALUE_BYTES
+from bench.generators.shared_worker import STORES, Load, Timings, key_of, serve
+from bench.measuring import about, median, quantile, save
+from bench.shared_startup import measure_startup, stop_shared_node
+from bench.stores import OURS
+
+OPERATIONS: Final = ("put", "get")
+START_DELAY_SECONDS: Final = 0.02
+"""The time in which every process receives its load, so that they start together."""
+
+
+def load_keys(place: Path, keys: int, rng: Random) -> None:
+    values = {key_of(number): rng.randbytes(VALUE_BYTES) for number in range(keys)}
+    for name, start in STORES.items():
+        with start(place / name) as subject:
+            subject.put_many(values)
+            subject.after_load()
+
+
+@contextmanager
+def worker(place: Path, keys: int) -> Iterator[Connection]:
+    """Start a process, and yield its pipe once it has opened the stores."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=serve, args=(place, keys, theirs))
+    process.start()
+    theirs.close()
+    try:
+        ours.recv()
+        yield ours
+        ours.send(None)
+    finally:
+        ours.close()
+        process.join()
+
+
+def measure(
+    workers: Sequence[Connection], store: str, operation: str, seconds: float
+) -> dict[str, float]:
+    """Return the total rate of the workers, and the latencies of all their calls."""
+    begin = time.time() + START_DELAY_SECONDS
+    for pipe in workers:
+        pipe.send(Load(store, operation, begin, begin + seconds))
+    timings: list[Timings] = [pipe.recv() for pipe in workers]
+    took = sorted(latency for one in timings for latency in one.latencies)
+    return {
+        "rate": len(took) / (max(one.end for one in timings) - begin),
+        "p50_ms": quantile(took, 0.5) * 1000,
+        "p99_ms": quantile(took, 0.99) * 1000,
+        "max_ms": took[-1] * 1000,
+    }
+
+
+def run(
+    workers: Sequence[Connection], options: argparse.Namespace, rng: Random
+) -> Iterator[dict[str, Any]]:
+    for operation, count in product(OPERATIONS, options.processes):
+        rounds: dict[str, list[dict[str, float]]] = {name: [] for name in STORES}
+        for _ in range(1 + options.rounds):  # The first round warms up, and is not reported.
+            for name in rng.sample(list(STORES), len(STORES)):
+                rounds[name].append(measure(workers[:count], name, operation, options.seconds))
+        for name, (_, *seen) in rounds.items():
+            show(f"{operation} x{count} {name}", seen)
+            yield {"operation": operation, "processes": count, "store": name, "rounds": seen}
+
+
+def show(title: str, rounds: Sequence[dict[str, float]]) -> None:
+    figures = (f"{name} {median(one[name] for one in rounds):10.3f}" for name in rounds[0])
+    print(f"{title:18}", *figures, sep="  ", flush=True)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--keys", type=int, default=10_000, help="keys in each store")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.0, help="time per round and store")
+    parser.add_argument("--processes", type=int, nargs="+", default=[1, 8])
+    parser.add_argument("--out", default="shared", help="name of the result file")
+    options = parser.parse_args(arguments)
+    if min(options.keys, options.rounds, options.seconds, *options.processes) <= 0:
+        parser.error("--keys, --rounds, --seconds and --processes must be positive")
+    machine, rng = about(vars(options)), Random(1)  # Before the workers raise the load average.
+    with tempfile.TemporaryDirectory(prefix="bench-shared-") as directory:
+        place = Path(directory)
+        startup = measure_startup(place, options.rounds)
+        for name, rounds in startup.items():
+            show(f"start {name}", rounds)
+        load_keys(place, options.keys, rng)
+        with ExitStack() as stack:
+            stack.callback(stop_shared_node, place / OURS)
+            workers = [
+                stack.enter_context(worker(place, options.keys))
+                for _ in range(max(options.processes))
+            ]
+            rows = list(run(workers, options, rng))
+    versions = {SQLITE: sqlite3.sqlite_version, DISKCACHE: version(DISKCACHE)}
+    save(options.out, options, about=machine, startup=startup, rows=rows, versions=versions)
+
+
+if __name__ == "__main__":
+    main()
