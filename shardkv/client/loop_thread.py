@@ -108,7 +108,7 @@ class LoopResult(Generic[T]):
         return self._is_done
 
     def result(self, seconds: float = -1) -> T:
-        """Return the work's result, or raise its exception.
+        """Return the work's result, or raise its exception. Call this only once.
 
         Raises:
             Closed: The work was cancelled.
@@ -119,7 +119,10 @@ class LoopResult(Generic[T]):
         assert self._task is not None
         if self._task.cancelled():
             raise Closed()
-        return self._task.result()
+        try:
+            return self._task.result()
+        finally:  # The task's exception would form a cycle that keeps the caller's store open.
+            self._task = None
 
     def cancel(self) -> None:
         with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
@@ -629,6 +632,7 @@ class RunningStore(Generic[Client]):
             self._submit(self._cancel_remaining).result(2 * CLOSE_SECONDS)
         finally:
             _unreleased.discard(self)
+            self._lifecycle_tasks.clear()  # A failed one refers to its caller's stack frames.
             if not self._is_client:
                 self._thread.stop_loop(CLOSE_SECONDS)
 

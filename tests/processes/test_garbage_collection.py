@@ -184,10 +184,10 @@ def iterator(kv: shardkv.Store, name: str) -> Iterator[HasEnded]:
         yield lambda: rows.gi_frame is None
 
 
-RESOURCES = (
-    *(lock, lock_released_early, lease, watch, unclosed_watch, cache, unclosed_cache),
-    *(writer, text_writer, reader, iterator),
-)
+RESOURCES = [lock, lease, watch, unclosed_cache, text_writer] + [
+    pytest.param(resource, marks=pytest.mark.release)
+    for resource in (lock_released_early, unclosed_watch, cache, writer, reader, iterator)
+]
 
 
 class Finalizer:
@@ -229,7 +229,7 @@ def test_collected_resource_ends_and_publishes_nothing(world: World, resource: A
 
 
 @pytest.mark.parametrize("thread", THREADS)
-@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize("closes", [pytest.param(False, marks=pytest.mark.release), True])
 def test_collected_store_releases_its_lock_and_lease_and_is_closed(
     world: World, thread: str, closes: bool
 ) -> None:
@@ -352,6 +352,7 @@ def test_directory_can_be_opened_right_after_the_drop(world: World, thread: str)
     assert kv.holder(world.name) is None
 
 
+@pytest.mark.release
 def test_dropped_shared_store_lets_its_node_exit(tmp_path: Path) -> None:
     in_cycle(shardkv.open(tmp_path))
     in_cycle(shardkv.open(tmp_path, shared=True))
