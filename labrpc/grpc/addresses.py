@@ -142,6 +142,11 @@ def with_bound_port(address: Address, port: int) -> Address:
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
 
+def unix_port_path(path: str, port: int) -> str:
+    """Return the path that stands for an offered port of the server on a Unix socket."""
+    return f"{path}.{port}"
+
+
 def host_of(address: Address) -> str | None:
     """Return the host of an address without port or brackets, or None for a Unix socket."""
     return None if address.startswith(UNIX) else _split(address)[0]

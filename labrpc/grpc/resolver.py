@@ -11,8 +11,11 @@ from typing import Any, Final, TypeVar
 from labrpc.grpc import green_threads
 
 T = TypeVar("T")
-OpenSocket = Callable[[], Coroutine[Any, Any, socket.socket]]
-"""Returns a connected, non-blocking socket in place of dialing an address, or raises `OSError`."""
+OpenSocket = Callable[[int], Coroutine[Any, Any, socket.socket]]
+"""Returns a connected, non-blocking socket in place of dialing an address, or raises `OSError`.
+
+Its argument is the port of an offered direct connection, or 0 for the gRPC port.
+"""
 
 NEXT_ADDRESS_SECONDS: Final = 0.25
 """How long an attempt runs alone before the next address is tried too (RFC 8305, section 5)."""

@@ -80,19 +80,25 @@ def error_text(error: OSError) -> str:
     return text
 
 
+def _is_tcp(connection: socket.socket) -> bool:
+    return connection.family in (socket.AF_INET, socket.AF_INET6)
+
+
 def tcp_info(connection: socket.socket, size: int) -> bytes:
     """Return the first `size` bytes of Linux's `struct tcp_info`.
 
     An old kernel returns fewer. Other systems have other layouts, so the result is empty there.
     """
     info = b""
-    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO") and _is_tcp(connection):
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
     return info
 
 
 def set_keepalive(connection: socket.socket, seconds: int, probes: int) -> None:
     """Probe an idle connection every `seconds`, and close it after `probes` go unanswered."""
+    if not _is_tcp(connection):
+        return
     _set_if_possible(connection, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", seconds),

@@ -2,7 +2,7 @@
 
     .shardkv-shared/    accessible only to the store's owner; locked while a node starts or runs
         clients/        empty; every client holds a shared lock on it
-        socket          the node's Unix socket
+        socket          the node's Unix socket; `socket.1` takes its direct connections
         node.json       a `NodeInfo`, written before the socket opens
         node.log        the node's log
 

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from labrpc.grpc.client.blocking import BlockingConnection
+from shardkv.client.internals import internals_of
 from shardkv.datadir.shared_files import DIRECTORY, SOCKET, NodeInfo
 from tests.support.platforms import imitating, needs_linux
 from tests.support.processes import ROOT, ForkServer, environment, is_running, run, wait_for
@@ -92,6 +94,16 @@ def test_the_node_exits_after_its_last_client_and_ttls_keep_running(store: Path)
     wait_for(lambda: not is_running(pid), "the exit of the node")
     with shardkv.open(store) as kv:
         assert 0 < kv.remaining("key") < 999
+
+
+def test_calls_move_to_direct_connections(store: Path) -> None:
+    """The fallback to gRPC would work too, but much more slowly."""
+    with share(store) as kv:
+        pool = internals_of(kv._wrapped).engine.network.transport.blocking_pool()
+
+        connection = wait_for(lambda: kv.get("key") or pool.borrow("embedded"), "a connection")
+
+        assert type(connection) is BlockingConnection
 
 
 def test_a_plain_open_takes_over_only_from_a_node_without_clients(store: Path) -> None:

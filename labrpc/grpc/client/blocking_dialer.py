@@ -1,17 +1,15 @@
 """Opens a `BlockingConnection`: a direct one if possible, and one that speaks gRPC otherwise."""
 
 import asyncio
-import ssl
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.client.blocking import BlockingConnection, ConnectionBroken, connect_socket
 from labrpc.grpc.client.blocking_grpc import BlockingGrpcConnection
 from labrpc.grpc.client.dialer import UPGRADE_SECONDS, DirectConnector, Stream, StreamOpener
 from labrpc.grpc.direct.direct import DirectConnectFailed
-from labrpc.grpc.resolver import OpenSocket
 from labrpc.limits import HANDSHAKE_SECONDS
 
 
@@ -28,8 +26,6 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
         StreamLost, google.protobuf.message.DecodeError: See `StreamOpener.open`.
         DirectConnectFailed: Neither kind of connection could be established.
     """
-    if opener.open_socket is not None:
-        return await _open_grpc(opener, opener.open_socket), None
     if (connector := opener.direct) is None:
         raise DirectConnectFailed("blocking connections are not used with this address")
     # With `upgrade`, the node reads the stream while its offer is open, so it sees a half-close.
@@ -49,8 +45,7 @@ async def open_blocking(opener: StreamOpener) -> tuple[BlockingConnection, Strea
     except BaseException:
         stream.cancel()
         raise
-    dial = partial(connect_socket, connector.host, int(opener.address.rpartition(":")[2]))
-    return await _open_grpc(opener, dial, connector.context(), connector.host), None
+    return await _open_grpc(opener, connector), None
 
 
 async def _open_direct(
@@ -58,7 +53,7 @@ async def _open_direct(
 ) -> BlockingConnection | None:
     try:
         async with _attempt(UPGRADE_SECONDS if offer.upgrade else HANDSHAKE_SECONDS) as timeout:
-            connected = await connect_socket(connector.host, offer.direct_port)
+            connected = await _connect(opener, connector, offer.direct_port)
             connection = BlockingConnection(opener.address, connected)
             timeout.reschedule(asyncio.get_running_loop().time() + HANDSHAKE_SECONDS)
             await connection.present_key(offer.direct_key, connector.context(), connector.host)
@@ -69,17 +64,22 @@ async def _open_direct(
     return connection
 
 
-async def _open_grpc(
-    opener: StreamOpener, open_socket: OpenSocket, tls: ssl.SSLContext | None = None, host: str = ""
-) -> BlockingConnection:
+async def _open_grpc(opener: StreamOpener, connector: DirectConnector) -> BlockingConnection:
     async with _attempt(HANDSHAKE_SECONDS):
-        connected = await open_socket()
+        connected = await _connect(opener, connector, 0)
         connection = BlockingGrpcConnection(opener.address, connected)
         reply = await connection.handshake(
-            opener.kind.method, opener.hello(additional=True), tls, host
+            opener.kind.method, opener.hello(additional=True), connector.context(), connector.host
         )
     _, connection.peer = opener.check_hello(reply)
     return connection
+
+
+async def _connect(opener: StreamOpener, connector: DirectConnector, port: int) -> socket.socket:
+    """Connect to an offered port, or to the gRPC port if `port` is 0."""
+    if connector.open_socket is not None:
+        return await connector.open_socket(port)
+    return await connect_socket(connector.host, port or int(opener.address.rpartition(":")[2]))
 
 
 @asynccontextmanager

@@ -293,17 +293,24 @@ class DirectConnector:
     Args:
         tls: Creates the TLS context for a connection. If None, connections use plaintext, as the
             gRPC connection does.
+        open_socket: Supplies the sockets. If None, the address is dialed.
     """
 
-    def __init__(self, address: Address, tls: Callable[[], ssl.SSLContext] | None) -> None:
+    def __init__(
+        self,
+        address: Address,
+        tls: Callable[[], ssl.SSLContext] | None,
+        open_socket: OpenSocket | None = None,
+    ) -> None:
         host, _, _ = address.rpartition(":")
         self._tls = tls
+        self.open_socket = open_socket
         self.host = host.removeprefix("[").removesuffix("]")
 
     async def connect(self, offer: wire.Hello, timeouts: tuple[float, float]) -> DirectConnection:
         """Connect to the port that the peer has offered, or raise `DirectConnectFailed`."""
         port, key = offer.direct_port, offer.direct_key
-        return await connect(self.host, port, key, self.context(), timeouts)
+        return await connect(self.host, port, key, self.context(), timeouts, self.open_socket)
 
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS context for a new connection, or raise `DirectConnectFailed`."""
@@ -324,7 +331,6 @@ class StreamOpener:
         disconnect: Closes a gRPC connection, given whether its peer is silent. The next stream gets
             a new connection, which resolves the host name again.
         book: Provides the node that is expected at the address.
-        open_socket: Supplies the sockets of blocking connections, if the address is not dialed.
     """
 
     def __init__(
@@ -336,14 +342,12 @@ class StreamOpener:
         direct: DirectConnector | None,
         disconnect: Callable[["grpc.aio.Channel", bool], None],
         book: AddressBook,
-        open_socket: OpenSocket | None = None,
     ) -> None:
         self.address = address
         self.kind, self._identity = kind, identity
         self._connection, self.direct = connection, direct
         self._disconnect = disconnect
         self._book = book
-        self.open_socket = open_socket
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
         # long as any connection object does, and would report late events to a closed event loop.
         self._last_connection: weakref.ref[grpc.aio.Channel] | None = None

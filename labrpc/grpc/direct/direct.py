@@ -27,6 +27,7 @@ from struct import Struct
 from typing import Final, cast
 
 from labrpc.grpc.keepalive import CHECK_SECONDS, enable_keepalive, socket_of, unacked_data
+from labrpc.grpc.resolver import OpenSocket
 from labrpc.limits import MESSAGE_BYTES_MAX
 
 KEY_BYTES: Final = 16
@@ -318,13 +319,19 @@ class DirectConnection(asyncio.Protocol):
 
 
 async def connect(
-    host: str, port: int, key: bytes, tls: ssl.SSLContext | None, timeouts: tuple[float, float]
+    host: str,
+    port: int,
+    key: bytes,
+    tls: ssl.SSLContext | None,
+    timeouts: tuple[float, float],
+    open_socket: OpenSocket | None = None,
 ) -> DirectConnection:
     """Open the direct connection that a peer has offered.
 
     Args:
         timeouts: The timeouts in seconds for the peer's machine to accept the connection, and then
             for the peer to accept the key.
+        open_socket: Supplies the socket. If None, `host` is dialed.
 
     Raises:
         DirectConnectFailed: The connection could not be established in time.
@@ -333,7 +340,11 @@ async def connect(
     is_open = False
     try:
         async with asyncio.timeout(timeouts[0]) as limit:
-            _, connection = await loop.create_connection(DirectConnection, host, port)
+            if open_socket is None:
+                _, connection = await loop.create_connection(DirectConnection, host, port)
+            else:
+                connected = await open_socket(port)
+                _, connection = await loop.create_connection(DirectConnection, sock=connected)
             limit.reschedule(loop.time() + timeouts[1])
             try:
                 if tls is not None:

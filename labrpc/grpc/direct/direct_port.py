@@ -17,8 +17,10 @@ import logging
 import secrets
 import socket
 import ssl
+import stat
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from labrpc.grpc import addresses
@@ -34,6 +36,7 @@ one that leaves earlier has probably just exited."""
 _HOSTS_SHOWN: Final = 3
 _ACCEPT_PAUSE_SECONDS: Final = 1.0
 _PORT_TRIES: Final = 8
+_UNIX_PORT: Final = 1
 _PORT_MAX: Final = 65535
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared with
 """Hosts for which gRPC listens on all IPv4 and IPv6 addresses of the machine."""
@@ -97,7 +100,7 @@ class DirectPort:
         if tls is not None:
             self._tls = TlsPort(DirectConnection, tls, handshakes_max=connections_max)
         self._connections = 0  # offered or established, until their streams close
-        self._hosts: list[addresses.ResolvedAddress] = []
+        self._hosts: list[addresses.ResolvedAddress] | str = []  # see `_Listener`
         self._address = Address("")
         self._bound = self._advertised = 0  # the numbers of the gRPC port
         self._fixed: _Listener | None = None
@@ -124,6 +127,10 @@ class DirectPort:
         self._bound, self._advertised = grpc_port, addresses.port_of(self._address) or grpc_port
         if self._fixed_number is None:
             self._ephemeral = self._listen_on_any_port()
+
+    def open_unix(self, grpc_path: str) -> None:
+        """Prepare to listen beside gRPC's Unix socket, from the first offer on."""
+        self._hosts = grpc_path
 
     @property
     def _fixed_number(self) -> int | None:
@@ -182,7 +189,9 @@ class DirectPort:
         port = dialed.rpartition(":")[2]
         if self._is_closed or not self.has_capacity:
             return None
-        if port == str(self._bound):
+        if isinstance(self._hosts, str):
+            offer = self._offer_ephemeral(caller)
+        elif port == str(self._bound):
             offer = self._offer_fixed(self._bound, caller) or self._offer_ephemeral(caller)
         elif port == str(self._advertised):  # no mapping leads to an ephemeral port
             offer = self._offer_fixed(self._advertised, caller)
@@ -305,6 +314,7 @@ class _Listener:
     """Listening sockets with one port number. Opening and closing them never blocks or awaits.
 
     Args:
+        hosts: The addresses to listen on, or the path of gRPC's Unix socket.
         number: The port to borrow, or 0 for an ephemeral one.
         on_accept: Takes over each accepted socket.
 
@@ -314,7 +324,7 @@ class _Listener:
 
     def __init__(
         self,
-        hosts: Sequence[addresses.ResolvedAddress],
+        hosts: Sequence[addresses.ResolvedAddress] | str,
         number: int,
         on_accept: Callable[[socket.socket], None],
         misses: MissedOffers,
@@ -323,24 +333,45 @@ class _Listener:
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         with contextlib.ExitStack() as opened:
-            for host in hosts:
-                if number:
-                    opened.enter_context(addresses.mark_borrowed(host.at(number)))
-                try:
-                    listening = opened.enter_context(host.at(self.number).bind(socket.SOCK_STREAM))
-                except OSError as error:
-                    if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 is off
-                        continue
-                    raise
-                listening.listen(socket.SOMAXCONN)
-                listening.setblocking(False)
-                self.number = listening.getsockname()[1]
-                self._sockets.append(listening)
-            if not self._sockets:
-                raise OSError(errno.EADDRNOTAVAIL, "the host has no address on this machine")
+            if isinstance(hosts, str):
+                self._open_unix(hosts, opened)
+            else:
+                self._open_tcp(hosts, number, opened)
             self._opened = opened.pop_all()
         for listening in self._sockets:
             self._watch(listening)
+
+    def _open_tcp(
+        self, hosts: Sequence[addresses.ResolvedAddress], number: int, opened: contextlib.ExitStack
+    ) -> None:
+        for host in hosts:
+            if number:
+                opened.enter_context(addresses.mark_borrowed(host.at(number)))
+            try:
+                listening = opened.enter_context(host.at(self.number).bind(socket.SOCK_STREAM))
+            except OSError as error:
+                if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 is off
+                    continue
+                raise
+            listening.listen(socket.SOMAXCONN)
+            listening.setblocking(False)
+            self.number = listening.getsockname()[1]
+            self._sockets.append(listening)
+        if not self._sockets:
+            raise OSError(errno.EADDRNOTAVAIL, "the host has no address on this machine")
+
+    def _open_unix(self, grpc_path: str, opened: contextlib.ExitStack) -> None:
+        self.number = _UNIX_PORT
+        path = Path(addresses.unix_port_path(grpc_path, self.number))
+        with contextlib.suppress(FileNotFoundError):
+            if stat.S_ISSOCK(path.lstat().st_mode):  # left by the gRPC socket's previous owner
+                path.unlink()
+        listening = opened.enter_context(socket.socket(socket.AF_UNIX))
+        listening.bind(str(path))
+        opened.callback(path.unlink, missing_ok=True)
+        listening.listen(socket.SOMAXCONN)
+        listening.setblocking(False)
+        self._sockets.append(listening)
 
     def close(self) -> None:
         """Close the port, after accepting the queued connections, whose hosts have reached it."""
@@ -357,7 +388,7 @@ class _Listener:
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(socket.SOMAXCONN):
             try:
-                accepted, (host, *_) = listening.accept()
+                accepted, caller = listening.accept()
             except BlockingIOError:
                 return
             except ConnectionError:  # the peer has already disconnected
@@ -370,6 +401,7 @@ class _Listener:
             # asyncio sets this only on sockets that it has created.
             with contextlib.suppress(OSError):  # the peer has already disconnected
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            host = caller[0] if caller else ""  # The peer of a Unix socket has no address.
             self.misses.on_connected(host, self._loop.time())  # even if its handshake fails
             self._on_accept(accepted)
 

@@ -522,7 +522,7 @@ class Channel:
 
         try:
             if self._open_socket is not None:
-                self._http = await _establish(sock=await self._open_socket())
+                self._http = await _establish(sock=await self._open_socket(0))
             else:
                 tls = self._tls() if self._tls is not None else None
                 self._http = await resolver.first_to_connect(

@@ -223,7 +223,7 @@ class GrpcServer:
     async def _open_direct(self, bound: int) -> None:
         """Open a port for direct connections if possible. The server also works without one."""
         host, tls = addresses.host_of(self._bind), self._tls
-        if not self._direct or host is None or (tls is not None and tls.server_context is None):
+        if not self._direct or (tls is not None and tls.server_context is None):
             return
         direct = DirectPort(
             tls.server_context() if tls and tls.server_context else None,
@@ -231,7 +231,10 @@ class GrpcServer:
             connections_max=self._limits.connections_max,
         )
         try:
-            await direct.open(host, bound, self.address)
+            if host is None:
+                direct.open_unix(self._bind.removeprefix(addresses.UNIX))
+            else:
+                await direct.open(host, bound, self.address)
         except OSError as error:
             log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
         else:

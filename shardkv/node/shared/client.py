@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from labrpc.errors import RpcError, Unreachable
+from labrpc.grpc.addresses import unix_port_path
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.system.sockets import connect_unix
 from labrpc.transport import Transport
@@ -81,7 +82,7 @@ class SharedStore:
             raise
         self._may_create = False
         cluster = bytes.fromhex(info.cluster)
-        return cluster, partial(GrpcTransport, cluster, sender, open_socket=self._reconnect)
+        return cluster, partial(GrpcTransport, cluster, sender, open_socket=self._open_socket)
 
     async def connection(self, sender: str) -> Connection:
         """Like `attach`, in the form that a client needs."""
@@ -117,8 +118,10 @@ class SharedStore:
             raise Unavailable(f"freed only {sizes.freed} bytes: {sizes.incomplete}")
         return sizes.freed
 
-    async def _reconnect(self) -> socket.socket:
+    async def _open_socket(self, port: int) -> socket.socket:
         """Return a socket for a transport, or raise `OSError`."""
+        if port:
+            return connect_unix(self._files / unix_port_path(shared_files.SOCKET, port))
         loop = asyncio.get_running_loop()
         if loop.time() >= self._retry_at:
             try:
