@@ -23,7 +23,10 @@ import shardkv
 from raft.disk.worker import Worker
 from shardkv.client.blocking import ROWS_PER_FETCH
 from shardkv.protocol.files import CHUNK_BYTES
+from tests.support import private_cluster
 from tests.support.processes import processes_naming, wait_for
+
+cluster = private_cluster.cluster
 
 pytestmark = [
     pytest.mark.slow,

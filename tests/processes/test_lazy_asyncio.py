@@ -9,9 +9,12 @@ import pytest
 
 import shardkv
 from shardkv import aio
+from tests.support import private_cluster
 from tests.support.auth_setup import add_user, protect
 from tests.support.ports import free_port
 from tests.support.processes import SOON, Cluster, run, running
+
+cluster = private_cluster.cluster
 
 
 async def enter(manager) -> None:

@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import private_cluster
 from tests.support.auth_setup import add_user, protect
 from tests.support.certs import Authority, variables
 from tests.support.platforms import imitating
 from tests.support.processes import ROOT, Cluster, environment, running
+
+cluster = private_cluster.cluster
 
 CLIENT_CHECK = str(ROOT / "tests/platforms/client_check.py")
 WINDOWS_PYTHON = shlex.split(os.environ.get("WINDOWS_PYTHON", ""))
