@@ -70,6 +70,8 @@ def audit(event, arguments):
 
 def hide_linux():
     remove(LINUX_NAMES)
+    if hasattr(os, "process_cpu_count"):  # On Linux, it calls `sched_getaffinity`.
+        os.process_cpu_count = os.cpu_count
     import shutil  # It looks for some of those names when it is imported.
 
     real_stat, real_which = os.stat, shutil.which
