@@ -20,7 +20,7 @@ the leader proposes those commands.
 An embedded store needs no grace period, because its clients run in the same process and cannot be
 alive while it is closed. Its entries also record the wall clock, and the time for which the store
 was closed is added when it is reopened. A wall clock that was set back adds nothing. A shared
-embedded store works the same way, so a lease that is shorter than a restart of its node is lost.
+embedded store works the same way, so a lease that runs out while its node restarts is lost.
 
 **Shard clocks** (`ShardClocks`). Node clocks need not be synchronized. Each shard has its own
 clock, in milliseconds, stored in its rows. It may fall behind real time but never runs ahead,

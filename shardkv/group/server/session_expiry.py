@@ -74,7 +74,7 @@ class SessionExpiry:
     # For embedded stores, whose process may run for only a second
 
     async def expire_all(self) -> None:
-        """Expire all sessions, whose clients all exited before the store was opened."""
+        """Expire all sessions. This is safe only while no client exists that could retry."""
         await LeaderExpiryState(self._server).expire_all()
 
     async def record_ages(self) -> None:

@@ -9,6 +9,7 @@ Invariants:
 - **Two nodes never open the data.** A node takes the directory's `NodeLock`, as every other does.
 - **A write is applied at most once, even if the node is killed.** Clients retry under their
   sessions, which are on disk. Unlike a plain embedded store, a shared one keeps them at startup.
-- **A node exits by itself only while it has no client.** It holds the clients' lock exclusively
-  from that decision on, so a new client waits and then starts the next node.
+- **An idle node never exits while a client connects.** It holds the clients' lock exclusively
+  from its decision to exit, so a new client waits and then starts the next node. Clients handle
+  every other exit, such as after a storage failure or an upgrade, like a kill.
 """

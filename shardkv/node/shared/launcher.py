@@ -53,7 +53,7 @@ def report_for(error: Exception | None) -> bytes:
 
 
 async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bool:
-    """Start a node, and wait for its report. Return False if it was killed without a word.
+    """Start a node, and wait for its report. Return False if it was killed without any output.
 
     Args:
         lock: The node's lock, which the caller holds. The node keeps it until it exits.
