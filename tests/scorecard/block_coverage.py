@@ -9,7 +9,6 @@ this process.
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,7 +19,7 @@ from tests.scorecard.block_instrumentation import ROOT, Flags
 from tests.scorecard.forked import TrialResult, run_tests
 
 CACHE_DIR: Final = ROOT / ".venv" / "block-coverage"
-QUICK: Final = ("-m", "not real and not release")
+QUICK: Final = ("-m", "quick")
 IN_PROCESS: Final = ("tests", *(f"--ignore={path}" for path in REAL))
 
 
@@ -39,41 +38,52 @@ class Coverage(NamedTuple):
 
 def record_coverage(items: Sequence[pytest.Item]) -> None:
     """Run each test that has no current record, and cache its CPU time and the blocks it runs."""
-    stale = [item for item in items if not _is_cached(item)]
+    stale = {file: tests for file, tests in _by_file(items).items() if not _is_cached(file, tests)}
     if not stale:
         return
     CACHE_DIR.mkdir(parents=True, exist_ok=True)
     with pytest.MonkeyPatch.context() as patch:
         flags = Flags(patch)
-        for cache_file, file_items in groupby(stale, _cache_file):
-            results = [*run_tests([*file_items], setup=flags.take, collect=flags.take)]
+        for cache_file, file_items in stale.items():
+            results = [*run_tests(file_items, setup=flags.take, collect=flags.take)]
             cache_file.write_text("".join(json.dumps(result) + "\n" for result in results))
             seconds, failed = sum(result.seconds for result in results), [*_failure_lines(results)]
             print(f"{seconds:6.1f} s {len(results):4} tests {cache_file.name}", *failed, flush=True)
 
 
-def _cache_file(item: pytest.Item) -> Path:
-    return CACHE_DIR / item.nodeid.partition("::")[0].replace("/", ".")
+def _by_file(items: Sequence[pytest.Item]) -> dict[Path, list[pytest.Item]]:
+    """Group the tests by the file that caches their records."""
+    files = defaultdict(list)
+    for item in items:
+        files[CACHE_DIR / item.nodeid.partition("::")[0].replace("/", ".")].append(item)
+    return files
 
 
-def _is_cached(item: pytest.Item) -> bool:
-    """Return whether the test's file has a record and has not changed since."""
-    cache_file = _cache_file(item)
-    return cache_file.exists() and cache_file.stat().st_mtime > item.path.stat().st_mtime
+def _is_cached(cache_file: Path, items: Sequence[pytest.Item]) -> bool:
+    """Return whether these tests of one file have records, and it has not changed since."""
+    if not cache_file.exists() or cache_file.stat().st_mtime < items[0].path.stat().st_mtime:
+        return False
+    return {item.nodeid for item in items} <= {result.test for result in _read(cache_file)}
+
+
+def _read(cache_file: Path) -> Iterator[TrialResult]:
+    return (TrialResult(*json.loads(line)) for line in cache_file.read_text().splitlines())
 
 
 def _failure_lines(results: Sequence[TrialResult]) -> Iterator[str]:
     return (f"\n    failed: {result.test}" for result in results if not result.passed)
 
 
-def load_coverage() -> Coverage:
-    """Load the records that `record_coverage` cached."""
+def load_coverage(items: Sequence[pytest.Item], sources: Iterable[Path]) -> Coverage:
+    """Load what `record_coverage` cached about these tests and the blocks of these sources."""
+    tests, paths = {item.nodeid for item in items}, set(map(str, sources))
     seconds: dict[str, float] = {}
     tests_by_block: dict[str, list[str]] = defaultdict(list)
-    for file in CACHE_DIR.iterdir():
-        for line in file.read_text().splitlines():
-            result = TrialResult(*json.loads(line))
-            seconds[result.test] = result.seconds
-            for key in result.collected if result.passed else ():
-                tests_by_block[key].append(result.test)
+    for cache_file in _by_file(items):
+        for result in _read(cache_file):
+            if result.passed and result.test in tests:
+                seconds[result.test] = result.seconds
+                for key in result.collected:
+                    if key.partition(":")[0] in paths:
+                        tests_by_block[key].append(result.test)
     return Coverage(seconds, tests_by_block)

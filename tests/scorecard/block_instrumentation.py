@@ -39,10 +39,9 @@ class Block(NamedTuple):
         return f"{self.path}:{self.name}"
 
 
-def blocks() -> list[Block]:
-    """Return the blocks of all product modules."""
-    modules = [(path, ast.parse(path.read_text())) for path in _files()]
-    return [block for path, module in modules for block, _ in _blocks_of(path, module)]
+def blocks(path: Path) -> list[Block]:
+    """Return the blocks of a module."""
+    return [block for block, _ in _blocks_of(path, ast.parse(path.read_text()))]
 
 
 def _blocks_of(path: Path, module: ast.Module) -> Iterator[tuple[Block, list[ast.stmt]]]:

@@ -10,7 +10,7 @@ import gc
 import importlib
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import NamedTuple
@@ -70,11 +70,16 @@ def replace(patch: pytest.MonkeyPatch, module: ModuleType, before: str, after: s
         raise LookupError(f"the edit changes no function or constant in {module.__name__}")
 
 
-def replace_functions(patch: pytest.MonkeyPatch, *modules: tuple[CodeType, CodeType]) -> int:
+def replace_functions(
+    patch: pytest.MonkeyPatch,
+    *modules: tuple[CodeType, CodeType],
+    among: Iterable[object] | None = None,
+) -> int:
     """Give each function the code that it has in another version of its module.
 
     Args:
         modules: The current and the replacement code of each module.
+        among: The objects to search for the functions. Defaults to the whole heap.
 
     Returns:
         The number of functions that changed.
@@ -86,7 +91,7 @@ def replace_functions(patch: pytest.MonkeyPatch, *modules: tuple[CodeType, CodeT
             if new.get(key, code) != code:
                 codes[code.co_filename, code.co_firstlineno, code.co_qualname] = new[key]
     changed = 0
-    for obj in gc.get_objects():
+    for obj in gc.get_objects() if among is None else among:
         if type(obj) is FunctionType:
             current = obj.__code__
             code = codes.get((current.co_filename, current.co_firstlineno, current.co_qualname))

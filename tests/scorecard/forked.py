@@ -16,7 +16,8 @@ import pytest
 
 OPTIONS: Final = (
     "-o",
-    "addopts=--import-mode=importlib -p no:schemathesis",
+    "addopts=--import-mode=importlib -p no:schemathesis -p no:anyio",
+    "--hypothesis-profile=ci",
     *("-p", "no:cacheprovider", "-p", "no:xdist", "-p", "no:terminal"),
 )
 SLOWDOWN_MAX: Final = 5
@@ -53,7 +54,6 @@ def run_tests(
     """
     remaining = list(items)
     while remaining:
-        gc.collect()
         read_fd, write_fd = os.pipe()
         child = os.fork()
         if not child:
@@ -92,10 +92,8 @@ def _run_in_child(
         os.write(write_fd, READY.encode())
         started = cpu_seconds()
         for item, next_item in zip(items, [*items[1:], None], strict=True):
-            seconds = (
-                int(_rusage_seconds() + SLOWDOWN_MAX * usual_seconds(item) + EXTRA_SECONDS) + 1
-            )
-            resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
+            # SIGPROF ends the process when it has used this much more CPU time.
+            signal.setitimer(signal.ITIMER_PROF, SLOWDOWN_MAX * usual_seconds(item) + EXTRA_SECONDS)
             failed = item.session.testsfailed
             item.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
             now = cpu_seconds()
@@ -128,7 +126,17 @@ def with_collected_tests(
             if report.failed:
                 print(f"collection failed: {report.longreprtext}", file=sys.stderr)
 
+        @pytest.hookimpl(tryfirst=True)
+        def pytest_runtest_makereport(
+            self, item: pytest.Item, call: pytest.CallInfo[None]
+        ) -> pytest.TestReport | None:
+            """Report a failure without a traceback, which takes longer than most tests."""
+            if call.excinfo is None or call.excinfo.errisinstance(pytest.skip.Exception):
+                return None
+            return pytest.TestReport(item.nodeid, item.location, {}, "failed", "", call.when)
+
         def pytest_runtestloop(self, session: pytest.Session) -> bool:
+            gc.collect()
             callback(session)
             return True
 
