@@ -32,7 +32,8 @@ def shared(found: Found) -> Section:
         f"{options['keys']:,} values of {VALUE_BYTES} bytes and syncs every write, with the "
         "[settings above](#embedded-store). The maximum is that of all rounds, and the other "
         "figures are medians. A process that waits long makes few calls, so its wait may show "
-        "only in the maximum, which the length of a round limits.\n"
+        "only in the maximum, which the length of a round limits. With eight writers, "
+        "diskcache's p99 varies widely between runs, and is sometimes below shardkv's.\n"
     )
     head = ("Operation", "Processes", "Store", "Calls/s", "p50 (ms)", "p99 (ms)", "Max (ms)")
     yield table(head, [_line(row) for row in found["rows"]], left=3)
