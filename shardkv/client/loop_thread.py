@@ -286,6 +286,8 @@ class LoopThread(threading.Thread):
             asyncio.set_event_loop(loop)
             loop.run_forever()
         finally:
+            for store in unreleased_stores():
+                store.on_thread_exit(self)
             loop.close()
 
     def needs_stop(self) -> bool:
@@ -495,6 +497,15 @@ class RunningStore(Generic[Client]):
         """Refuse further calls. Return True to exactly one caller, which must close the store."""
         self.is_closed = True
         return self._first_closer.acquire(blocking=False)
+
+    def on_thread_exit(self, thread: LoopThread) -> None:
+        """Count the store as closed if its loop has ended first, and can run no call or cleanup.
+
+        For example, a simulated test ends all threads that it has started.
+        """
+        if thread is self._thread:
+            self._mark_closed()
+            _unreleased.discard(self)
 
     @property
     def is_released(self) -> bool:

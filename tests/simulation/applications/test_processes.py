@@ -1,6 +1,7 @@
 """Tests for what a process under `shardkv_sim` can do, and for the errors when it cannot."""
 
 import asyncio
+import gc
 import inspect
 import multiprocessing
 import queue
@@ -14,6 +15,7 @@ import threading
 import time
 import traceback
 import uuid
+import weakref
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -510,7 +512,6 @@ def block_in_callback(kv):
     ("function", "message"),
     [
         (retry_socket, "retry_socket-1: a real socket cannot be simulated; replace that service"),
-        (lambda kv: shardkv.open(":memory:").get("key"), "a real store cannot"),
         (lambda kv: shardkv.open("/dev/null/store"), "a real store cannot"),
         (lambda kv: multiprocessing.Process(target=print).start(), "kind of child process"),
         (open_connection, "a real socket"),
@@ -523,6 +524,28 @@ def test_an_escape_is_a_clear_error(function, message):
 
     assert isinstance(failure, NotSimulated)
     assert message in str(failure)
+
+
+@pytest.mark.slow
+def test_a_store_that_a_process_left_open_does_not_affect_later_stores(tmp_path):
+    """The end of the simulation stops that store's thread."""
+    stores = []
+
+    def open_and_get(kv):
+        stores.append(shardkv.open(":memory:"))
+        stores[-1].get("key")
+
+    assert "a real store cannot" in str(first_failure(lambda sim: sim.run(open_and_get)).failure)
+
+    with shardkv.open(tmp_path), pytest.raises(shardkv.StoreInUse):
+        shardkv.open(tmp_path)
+    with pytest.raises(shardkv.Closed):
+        stores[0].get("key")
+    loop = weakref.ref(stores[0]._running._thread.loop)
+    stores.pop().close()
+    for _ in range(3):  # Its unfinished tasks log errors now, and not during another test.
+        gc.collect()
+    assert loop() is None
 
 
 def test_a_real_store_is_rejected(shardkv_store):
