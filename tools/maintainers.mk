@@ -161,6 +161,11 @@ scorecard: $(DEV_STAMP)  ## run the mutation tests and update tests/scorecard/RE
 scorecard-check: $(DEV_STAMP)  ## run the mutation tests without updating the report
 	$(call TERMINATE_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m tests.scorecard.run
 
+MUTANTS ?= --some 200
+.PHONY: mutants
+mutants: $(DEV_STAMP)  ## check that the quick tests detect mutants of the safety core; options: MUTANTS='--some 200 --seed 1'
+	$(BIN)/python -m tests.scorecard.mistakes core $(MUTANTS)
+
 config: $(STAMP)  ## regenerate config.example.yaml from the settings table
 	$(BIN)/python -m shardkv.settings.sources > config.example.yaml.new
 	mv config.example.yaml.new config.example.yaml

@@ -1,0 +1,97 @@
+"""Tests of the mutation tool. A fault in it would make the suite look stronger than it is."""
+
+import ast
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.scorecard.block_instrumentation import ROOT
+from tests.scorecard.mutations import mutants
+from tests.scorecard.safety_core import core_modules, equivalent_mutants
+
+SOURCE = """
+LIMIT = 1 + 2
+
+def clamp(values):
+    assert len(values) > 0
+    log.debug("clamping %d values", len(values) - 1)
+    clamped = []
+    for value in values:
+        if value > 0 and value != 2:
+            clamped.append(min(value, LIMIT))
+    return clamped
+"""
+
+
+def mutants_of(source, tmp_path):
+    path = tmp_path / "module.py"
+    path.write_text(source)
+    return list(mutants(path))
+
+
+def test_each_mutant_makes_the_one_mistake_that_its_name_states(tmp_path):
+    found = mutants_of(f"import logging as log\nlog = log.getLogger(){SOURCE}", tmp_path)
+    before, results = ast.dump(found[0].module), {}
+
+    for mutant in found:
+        namespace = {}
+        exec(mutant.compile(), namespace)
+        results[mutant.name] = namespace["clamp"]([1, -1, 0, 2, 5])
+
+    assert results == {
+        "clamp: one iteration of for value in values": [1],
+        "clamp: value > 0 -> True": [1, -1, 0, 3],
+        "clamp: value > 0 -> value >= 0": [1, 0, 3],
+        "clamp: value != 2 -> True": [1, 2, 3],
+        "clamp: value != 2 -> value == 2": [2],
+        "clamp: omit clamped.append(min(value, LIMIT))": [],
+        "clamp: min(value, LIMIT) -> max(value, LIMIT)": [3, 5],
+    }
+    assert ast.dump(found[0].module) == before
+
+
+def test_names_are_unique_and_do_not_depend_on_line_numbers(tmp_path):
+    source = "class Log:\n    def sync(self):\n        flush()\n        flush()\n"
+
+    for text in (source, "\n\n" + source):
+        names = [mutant.name for mutant in mutants_of(text, tmp_path)]
+        assert names == ["Log.sync: omit flush()", "Log.sync: omit flush() #2"]
+
+
+@pytest.mark.slow
+def test_every_equivalent_mutant_exists_and_has_a_reason():
+    existing = {(path, mutant.name) for path in core_modules() for mutant in mutants(ROOT / path)}
+    reviewed = equivalent_mutants()
+
+    assert reviewed.keys() - existing == set()
+    assert all(reason.endswith(".") for reason in reviewed.values())
+
+
+TOOL = """
+import sys
+from pathlib import Path
+from tests.scorecard import block_coverage, block_instrumentation, detection, mistakes
+
+cache = Path(sys.argv.pop(1))
+block_coverage.CACHE_DIR, detection.RESULTS_DIR = cache / "coverage", cache / "results"
+block_instrumentation.PACKAGES = ("raft",)
+sys.exit(mistakes.main())
+"""
+
+
+@pytest.mark.release
+def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
+    target = Path("raft/core/quorum.py")
+    total = sum((target, one.name) not in equivalent_mutants() for one in mutants(ROOT / target))
+
+    def run(*arguments):
+        command = [sys.executable, "-c", TOOL, tmp_path, target, *arguments]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
+
+    unrelated, direct = "tests/raft/test_wait_shielded.py", "tests/raft/test_quorum.py"
+    assert run(unrelated) == (1, f"0 of {total} mutants were detected")
+    assert run(direct, "--some", "3") == (0, "3 of 3 mutants were detected")
+    assert run(unrelated, "--survivors") == (1, f"0 of {total - 3} mutants were detected")
