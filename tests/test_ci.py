@@ -2,30 +2,20 @@
 
 import re
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.support.makefiles import ROOT, makefile_text
-from tools.checks import record
+from tools.checks import checkout, record
 from tools.checks.__main__ import main
-from tools.checks.inputs import Checkout
 from tools.checks.suites import GATE, RELEASE, Suite
 
 FILES = {
     ".gitignore": "/ran\n/*.hook\n",
     ".ci/suite": "echo $1 >> ran; if [ -e $1.hook ]; then . ./$1.hook; fi\n",
     "shardkv/store.py": "",
-    "tests/conftest.py": "",
-    "tests/a/test_a.py": '"""See design.md."""\nfrom tests.support import pages\n',
-    "tests/b/test_b.py": 'COMMAND = "python -m tests.support.worker --once"\n',
-    "tests/b/README.md": "",
-    "tests/c/test_c.py": "",
-    "tests/support/pages.py": 'PAGE = "docs/manual.md"\n',
-    "tests/support/worker.py": "",
-    "docs/manual.md": "",
-    "docs/design.md": "",
+    "pyproject.toml": 'project.version = "1.0"',
 }
 
 
@@ -35,7 +25,7 @@ class Project:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.gate = [Suite(name, f"sh .ci/suite {name}") for name in ("lint", "test")]
-        self.release = [Suite(n, f"sh .ci/suite {n}", 5, (f"tests/{n}/",)) for n in "ab"]
+        self.release = [Suite(n, f"sh .ci/suite {n}", 5) for n in "ab"]
         for path, text in FILES.items():
             self.write(path, text)
         self.git("init")
@@ -108,44 +98,50 @@ def test_an_interrupted_release_check_resumes_and_says_what_is_left(project, cap
     assert project.run("all") == (0, "lint test a b")
 
 
-@pytest.mark.quick_cases(2)
-@pytest.mark.parametrize(
-    ("path", "repeated"),
-    [
-        ("shardkv/store.py", "a b"),
-        ("shardkv/new.py", "a b"),
-        ("unknown/kind.of.file", "a b"),
-        ("tests/conftest.py", "a b"),
-        ("tests/a/test_a.py", "a"),
-        ("tests/a/test_new.py", "a"),
-        ("tests/support/pages.py", "a"),
-        ("tests/support/worker.py", "b"),
-        ("tests/c/test_c.py", ""),
-        ("tests/b/README.md", ""),
-        ("docs/design.md", ""),
-        ("docs/manual.md", "a"),
-    ],
-)
-def test_a_change_repeats_the_suites_that_it_can_affect(project, path, repeated) -> None:
-    assert project.run("release") == (0, "a b")
+def test_a_pass_outlasts_later_commits_and_is_shown_as_older(project, capsys) -> None:
+    first = checkout.head(project.root)
+    assert project.run("release", "a") == (0, "a")
+    project.write("shardkv/store.py", "pass")
+    project.commit()
+    second = checkout.head(project.root)
+    assert project.run("release") == (0, "b")
+    project.commit()  # This commit changes only the record.
+    capsys.readouterr()
 
-    project.write(path, FILES.get(path, "") + "# A change.\n")
-    assert project.run("release") == (0, repeated)
-
-    (project.root / path).unlink()
-    assert project.run("release") == (0, repeated)
+    assert project.run("status") == (0, "")
+    passes = re.findall(r"passed on (.*)", capsys.readouterr().out)
+    assert passes == [f"{first} (older than HEAD)", second]
 
 
 @pytest.mark.slow
-def test_a_changed_command_repeats_its_suite(project) -> None:
-    project.run("release")
-    project.release[1] = replace(project.release[1], command="sh .ci/suite b --more-seeds")
+def test_a_pass_on_a_commit_that_the_clone_lacks_is_shown_as_older(project, capsys) -> None:
+    record.Record(project.root).add("a", "01234567")
 
+    assert project.run("status") == (1, "")
+    assert "01234567 (older than HEAD)" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_named_suites_run_again_in_the_usual_order(project) -> None:
+    project.run("release")
+    project.commit()
+
+    assert project.run("release", "b", "a") == (0, "a b")
+    assert record.Record(project.root).commit("a") == checkout.head(project.root)
+
+
+@pytest.mark.slow
+def test_a_new_version_starts_without_passes(project) -> None:
+    project.run("release")
+    project.write("pyproject.toml", 'project.version = "1.1"')
+    project.commit()
+
+    assert project.run("release", "a") == (0, "a")
     assert project.run("release") == (0, "b")
 
 
 @pytest.mark.slow
-def test_a_failure_revokes_an_earlier_pass_on_the_same_code(project) -> None:
+def test_a_failure_revokes_an_earlier_pass(project) -> None:
     assert project.run("release", "a") == (0, "a")
     project.write("a.hook", "exit 1")
 
@@ -153,23 +149,27 @@ def test_a_failure_revokes_an_earlier_pass_on_the_same_code(project) -> None:
     assert project.run("release") == (1, "a b")
 
 
-@pytest.mark.slow
-def test_a_pass_does_not_count_if_the_code_changed_during_the_run(project) -> None:
-    project.write("a.hook", "rm a.hook; echo pass > tests/support/pages.py")
-
-    assert project.run("release") == (1, "a b")
-    project.git("checkout", "tests")
-    assert project.run("release") == (0, "a")
-
-
-@pytest.mark.slow
-def test_a_suite_that_tests_the_last_commit_does_not_cover_later_changes(project) -> None:
-    project.release[1] = replace(project.release[1], tests_head=True)
-    project.write("shardkv/store.py", "pass")
-
-    assert project.run("release") == (1, "a b")
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        ("echo pass > shardkv/store.py", ""),
+        ("touch shardkv/new.py", ""),
+        ("git rm shardkv/store.py", ""),
+        ("touch shardkv/new.py", "rm shardkv/new.py"),
+        ("", "echo pass > shardkv/store.py"),
+        ("", "git checkout HEAD~"),
+    ],
+)
+def test_a_pass_is_recorded_only_if_it_tested_one_commit(project, capsys, before, during) -> None:
+    project.write("shardkv/client.py", "")
     project.commit()
-    assert project.run("release") == (0, "b")
+    subprocess.run(["sh", "-c", before], cwd=project.root, check=True)
+    project.write("a.hook", during)
+
+    assert project.run("release", "a") == (1, "a")
+    assert "The pass of a is not recorded" in capsys.readouterr().out
+    assert record.Record(project.root).commit("a") is None
 
 
 @pytest.mark.slow
@@ -197,25 +197,10 @@ def test_every_ci_target_belongs_to_a_suite_and_every_suite_exists() -> None:
     targets = set(re.findall(r"(?m)^([a-z-]+):", makefile_text()))
     commands = [suite.command.split() for suite in (*GATE, *RELEASE)]
     used = {words[1] for words in commands if words[0] == "make"}
-    paths = [path for suite in RELEASE for path in (*suite.uses, *suite.excludes)]
+    paths = [path for suite in RELEASE for path in re.findall(r"tests/[\w/.]*", suite.command)]
 
     assert {name for name in targets if re.fullmatch(r"ci-\w+|\w+-tests", name)} <= used <= targets
-    assert [path for path in paths if not list(ROOT.glob(f"{path}*"))] == []
-
-
-@pytest.mark.release
-def test_the_real_suites_depend_on_the_product_and_only_on_the_pages_that_they_read() -> None:
-    checkout = Checkout(ROOT)
-    inputs = {suite.name: checkout.inputs(suite) for suite in RELEASE}
-
-    def affected_by(path: str) -> set[str]:
-        return {name for name, paths in inputs.items() if path in paths}
-
-    assert affected_by("raft/core/raft.py") == affected_by("constraints.txt") == inputs.keys()
-    assert "procedures" in affected_by("docs/operations.md")
-    assert not affected_by("docs/operations.md") & {"real", "release-real", "release-sim", "fast"}
-    assert "chart" in affected_by("docs/disaster-recovery.md")
-    assert affected_by("CHANGELOG.md") == affected_by(record.PATH) == set()
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
 FIRST_ON_NODE_24 = {

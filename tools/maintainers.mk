@@ -16,10 +16,10 @@ RETRY := --retry-timeouts
 test-again: $(DEV_STAMP)  ## retry the process tests that timed out in the last run
 	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
-release-check:  ## run the suites beyond the CI gate that have not passed on this code; SUITES='web dist' chooses
+release-check:  ## run the suites beyond the CI gate that have not passed for this version; SUITES='web dist' chooses
 	.ci/run release $(SUITES)
 
-release-status:  ## list the suites that `make release-check` has left; fails if there are any
+release-status:  ## show the commit on which each release suite last passed; fails if a suite is left
 	@.ci/run status
 
 RELEASE_TESTS := $(call INTERRUPT_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \

@@ -12,15 +12,15 @@ from tools.checks.suites import GATE, RELEASE, Suite
 def main(
     arguments: Sequence[str], root: Path, gate: Sequence[Suite], release: Sequence[Suite]
 ) -> int:
-    """Return 0 if every suite that was asked for has passed on the current code, and 1 if not."""
+    """Return 0 if every suite that was asked for has passed for this version, and 1 if not."""
     parser = argparse.ArgumentParser(prog=".ci/run")
     modes = ["gate", "release", "status", "all"]
     parser.add_argument("mode", nargs="?", default="gate", choices=modes)
     parser.add_argument("suites", nargs="*", help="with `release`: run only these suites")
     options = parser.parse_args(arguments)
-    by_name = {suite.name: suite for suite in release}
-    if options.suites and (options.mode != "release" or set(options.suites) - by_name.keys()):
-        parser.error(f"only `release` accepts suite names, which are: {', '.join(by_name)}")
+    names = [suite.name for suite in release]
+    if options.suites and (options.mode != "release" or set(options.suites) - set(names)):
+        parser.error(f"only `release` accepts suite names, which are: {', '.join(names)}")
 
     if options.mode == "gate":
         results = [runner.run_suite(root, suite) for suite in gate]
@@ -31,7 +31,7 @@ def main(
         left = runner.print_status(root, release)
     except ValueError as error:
         parser.error(str(error))
-    named = [by_name[name] for name in options.suites]
+    named = [suite for suite in release if suite.name in options.suites]
     chosen = release if options.mode == "all" else named or left
     if options.mode == "status" or not chosen:
         return int(bool(left))

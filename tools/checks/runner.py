@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tools.checks.inputs import Checkout
+from tools.checks import checkout
 from tools.checks.record import Record
 from tools.checks.suites import Suite
 
@@ -50,25 +50,22 @@ def run_suite(root: Path, suite: Suite) -> Result:
 
 
 def run_and_record(root: Path, suite: Suite) -> Result:
-    """Run a release suite, and record a pass if it is known which code the suite tested."""
-    before = Checkout(root)
-    fingerprint = before.fingerprint(suite)
+    """Run a release suite, and record a pass if the suite tested exactly one commit."""
+    commit, changes = checkout.head(root), checkout.uncommitted_changes(root)
+    if changes:
+        print("\nWarning: there are uncommitted changes, so a pass will not be recorded.")
     result = run_suite(root, suite)
+    changes = changes or checkout.uncommitted_changes(root)
     if not result.passed:
         Record(root).remove(suite.name)
-    elif Checkout(root).fingerprint(suite) != fingerprint:
-        print(f"The pass of {suite.name} is not recorded, because its inputs changed while it ran.")
-    elif suite.tests_head and before.has_uncommitted_inputs(suite):
-        print(f"The pass of {suite.name} is not recorded, because it ignores uncommitted changes.")
+    elif changes:
+        print(f"The pass of {suite.name} is not recorded, because of uncommitted changes:")
+        print(changes, end="")
+    elif not checkout.matches_head(root, commit):
+        print(f"The pass of {suite.name} is not recorded, because HEAD changed while it ran.")
     else:
-        Record(root).add(suite.name, fingerprint)
+        Record(root).add(suite.name, commit)
     return result
-
-
-def suites_left(root: Path, suites: Sequence[Suite]) -> list[Suite]:
-    """Return the suites that have not passed on the current code."""
-    checkout, record = Checkout(root), Record(root)
-    return [one for one in suites if not record.has_passed(one.name, checkout.fingerprint(one))]
 
 
 def print_results(results: Sequence[Result]) -> None:
@@ -81,15 +78,21 @@ def print_results(results: Sequence[Result]) -> None:
 
 def print_status(root: Path, suites: Sequence[Suite]) -> list[Suite]:
     """Print the state of each release suite, and return those that are left."""
-    left, record = suites_left(root, suites), Record(root)
+    record, left = Record(root), []
     print()
     for suite in suites:
         commit = record.commit(suite.name)
-        reason = f"its inputs changed after {commit}" if commit else "no pass is recorded"
-        print(f"{suite.name:<14} {f'LEFT: {reason}' if suite in left else f'passed on {commit}'}")
+        if commit is None:
+            left.append(suite)
+            state = f"LEFT: no pass is recorded for {record.version}"
+        elif checkout.matches_head(root, commit):
+            state = f"passed on {commit}"
+        else:
+            state = f"passed on {commit} (older than HEAD)"
+        print(f"{suite.name:<14} {state}")
     if left:
         minutes = sum(suite.minutes for suite in left)
         print(f"Release suites left: {len(left)} of {len(suites)}, about {minutes} minutes.")
     else:
-        print("Every release suite has passed on this code.")
+        print(f"Every release suite has passed for {record.version}.")
     return left
