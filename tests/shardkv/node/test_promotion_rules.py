@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
+from raft.types import Entry, EntryKind, Member
+from shardctrler.types import CONTROLLER
 from shardkv.datadir import node_directory
 from shardkv.datadir.offline import last_membership
 from shardkv.node import promotion
@@ -121,3 +124,19 @@ def test_open_refuses_a_store_whose_group_has_moved_away(store: Path) -> None:
 
     with pytest.raises(shardkv.DataUnusable, match="belongs to a cluster"):
         shardkv.open(store)
+
+
+@pytest.mark.parametrize("gid", [CONTROLLER, promotion.GROUP])
+def test_open_refuses_a_store_whose_log_names_another_member(store: Path, gid: int) -> None:
+    async def add_learner(logs: LogStore) -> None:
+        learner = Member(2, "n2", "b:7401")
+        grown = last_membership(logs, gid)._replace(learners=(learner,), next_id=3)
+        last = logs.last(gid)
+        entry = Entry(last.index + 1, last.term, EntryKind.MEMBERSHIP, encode_membership(grown))
+        await logs.save(gid, logs.hard_state(gid), (entry,))
+
+    start(store)
+    with_log_store(store, add_learner)
+
+    with pytest.raises(shardkv.DataUnusable, match=r"belongs to a cluster.* embedded, n2"):
+        shardkv.open(store).close()
