@@ -17,7 +17,7 @@ from tools.checks.suites import Suite
 
 _OVERRIDES: Final = re.compile(
     r"MAKEFLAGS|PYTEST_(ARGS|ADDOPTS)|(FAST|PYTHONS)_TESTS|(CI_)?SIM_\w+|TEST_(SEED|NODES)"
-    r"|(CHAOS|LAB|PROGRAMS|REDIS|UPDATE)_\w+|PYTHONOPTIMIZE|PYTHONS"
+    r"|(CHAOS|LAB|PROGRAMS|REDIS|UPDATE)_\w+|PYTHONOPTIMIZE|PYTHONS|MUTANTS"
 )
 """Variables with which a suite could pass without running all of its checks."""
 

@@ -67,6 +67,7 @@ RELEASE: Final = (
     # passes the gate can easily break them.
     Suite("scorecard", "make scorecard-check", 10),
     Suite("fast", "make ci-fast", 13),
+    Suite("mutants", "make mutants", 8),
     Suite("deploy", "make ci-deploy", 2),
     Suite("oldest-grpcio", ".ci/oldest-grpcio", 2),
     Suite("allocation", "make allocation ALLOCATION_SEEDS=1..200", 2),
