@@ -1,0 +1,381 @@
+"""Tests for the exact steps that a coordinator takes after each possible reply."""
+
+from itertools import product
+from random import Random
+
+import pytest
+
+from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
+from shardkv.client.txn.coordinator import (
+    FINISH_SECONDS,
+    LINGER_SECONDS,
+    PAUSE_SECONDS_MAX,
+    PAUSE_SECONDS_MIN,
+    PREPARE_SECONDS,
+    SMALL_BYTES,
+    AllocatedId,
+    AllocateId,
+    Await,
+    Coordinator,
+    Decide,
+    FinishAll,
+    KeepAlive,
+    Locate,
+    Pause,
+    PrepareAll,
+    ProbeHome,
+    QueryOutcome,
+    Release,
+    ReportResult,
+    RunInBackground,
+    ScheduleForget,
+)
+from shardkv.client.txn.large import LargeCoordinator, LockedRead
+from shardkv.client.txn.transaction import split_by_shard
+from shardkv.errors import (
+    CheckFailed,
+    NotANumber,
+    NotOneShard,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+    ValueTooLong,
+    VersionMismatch,
+)
+from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
+from shardkv.transactions import TxnResult
+from shardkv.types import Answer, Code
+from tests.support.stores import ok
+
+HOME, START, TIMEOUT = 3, 100.0, 10.0
+FIRST, SECOND = (AllocatedId(TransactionId(HOME, 1, seq), 1) for seq in (1, 2))
+KEYS = (b"1a", b"3a", b"0a", b"2a")
+"""The first character of a key is its shard."""
+WRITES = tuple(BatchWrite(Op.PUT, key) for key in KEYS)
+CHECKS = tuple(Check(CheckKind.AT_LEAST, key, 0) for key in KEYS)
+RESULT = TxnResult((11, 13, 10, 12), (None,) * 4)
+DENIED, SILENCE = PermissionDenied("denied"), Unavailable("no leader: nothing was done")
+CONFLICT, NOT_FOUND = Answer(Code.LOCK_CONFLICT), Answer(Code.TRANSACTION_NOT_FOUND)
+MOVED = Answer(Code.SHARD_NOT_LOCAL, (2,))
+STEPS_MAX = 1000
+
+
+def shards(step):
+    return [part.shard for part in step.parts]
+
+
+def applied(*parts):
+    """Return a successful reply, in which every write of shard `n` has version `10 + n`."""
+    return ok(*[10 + part.shard for part in parts for _ in part.writes])
+
+
+class Transaction:
+    """Runs a coordinator. By default, shards 2 and 3 share a group, and every step succeeds."""
+
+    def __init__(self, checks=CHECKS, writes=WRITES, groups=(1, 2, 3, 3), kind=Coordinator, **more):
+        self.now, self.steps, self.groups = START, [], groups
+        shares = split_by_shard(checks, writes, lambda key: int(key[:1]))
+        timing = {"clock": lambda: self.now, "deadline": START + TIMEOUT, "rng": Random(1)}
+        self.coordinator = kind(shares, writes, **timing, **more)
+
+    def run(self, replies=None, durations=None):
+        """Run to the end, with the first replies to each type of step, and the time it takes."""
+        self._replies = {kind: iter(each) for kind, each in (replies or {}).items()}
+        self._durations = durations or {}
+        self._drive(self.coordinator.run())
+        return self
+
+    def _drive(self, generator):
+        reply = None
+        while True:
+            try:
+                step = generator.send(reply)
+            except StopIteration:
+                return
+            if isinstance(step, RunInBackground):
+                self._drive(step.steps)
+                reply = None
+                continue
+            self.steps.append(step)
+            assert len(self.steps) < STEPS_MAX, "the coordinator does not stop"
+            self.now += self._durations.get(type(step), step.seconds if type(step) is Pause else 0)
+            reply = next(self._replies.get(type(step), iter(())), self._success(step))
+
+    def _success(self, step):
+        match step:
+            case Locate():
+                return {shard: self.groups[shard] for shard in step.shards}
+            case ProbeHome():
+                return ""
+            case AllocateId(home):
+                return AllocatedId(TransactionId(home, 1, len(self.all(AllocateId))), 1)
+            case PrepareAll():
+                return [applied(part) for part in step.parts]
+            case Decide():
+                return applied(*step.parts)
+            case FinishAll():
+                return True
+        return None
+
+    def all(self, kind):
+        return [step for step in self.steps if isinstance(step, kind)]
+
+    def kinds_after(self, kind):
+        kinds = [type(step) for step in self.steps]
+        return kinds[kinds.index(kind) + 1 :]
+
+    @property
+    def outcome(self):
+        return self.all(ReportResult)[0].outcome
+
+    @property
+    def told(self):
+        """The number of each attempt whose participants were notified, and whether it committed."""
+        return [(step.id.seq, step.committed) for step in self.all(FinishAll)]
+
+
+def test_a_transaction_prepares_other_groups_commits_finishes_and_forgets():
+    txn = Transaction().run(durations={PrepareAll: 0.5})
+
+    assert txn.steps[:3] == [Locate((3, 2, 1, 0)), ProbeHome(HOME), AllocateId(HOME)]
+    prepare, decide = txn.steps[3:5]
+    assert (prepare.allocated, shards(prepare), prepare.seconds) == (FIRST, [1, 0], PREPARE_SECONDS)
+    assert (decide.allocated, shards(decide), decide.others) == (FIRST, [3, 2], (0, 1))
+    assert decide.seconds == TIMEOUT - 0.5
+    assert txn.steps[5:] == [
+        FinishAll(FIRST.id, (1, 0), True, FINISH_SECONDS),
+        ScheduleForget(FIRST.id),
+        Release(FIRST),
+        ReportResult(RESULT),
+    ]
+
+
+def test_a_transaction_within_one_group_only_commits():
+    txn = Transaction(groups=(1, 1, 1, 1), size=SLOW_LINK_BYTES).run()
+
+    assert txn.kinds_after(AllocateId) == [Decide, Release, ReportResult]
+    assert txn.outcome == RESULT
+
+
+def test_shards_without_a_group_are_not_assumed_to_be_together():
+    (decide,) = Transaction(groups=(0, 0, 0, 0)).run().all(Decide)
+
+    assert (shards(decide), decide.others) == ([HOME], (0, 1, 2))
+
+
+def test_the_outcome_is_kept_unless_every_participant_acknowledges_it():
+    txn = Transaction().run({FinishAll: [False]})
+
+    assert (txn.outcome, txn.all(ScheduleForget)) == (RESULT, [])
+
+
+@pytest.mark.parametrize("step", [ProbeHome, AllocateId])
+def test_nothing_is_locked_until_the_home_shard_has_responded(step):
+    denied = Transaction().run({step: [DENIED]})
+    retried = Transaction().run({step: [SILENCE]})
+
+    assert (denied.kinds_after(step), denied.outcome) == ([ReportResult], DENIED)
+    assert (retried.kinds_after(step)[:2], retried.outcome) == ([Pause, Locate], RESULT)
+
+
+def test_any_failed_prepare_aborts_every_participant_without_a_commit():
+    prepared, failed_check = ok(77), Answer(Code.CHECK_FAILED, (0, 5))
+    retryable = (SILENCE, OutcomeUnknown("lost"), CONFLICT, Answer(Code.SESSION_EXPIRED))
+    for replies in product((prepared, failed_check, DENIED, *retryable), repeat=2):
+        if replies == (prepared, prepared):
+            continue
+
+        txn = Transaction().run({PrepareAll: [list(replies)]})
+
+        abort = FinishAll(FIRST.id, (1, 0), False, FINISH_SECONDS)
+        assert txn.steps[4:6] == [Release(FIRST), abort], replies
+        final = next((reply for reply in replies if reply in (failed_check, DENIED)), None)
+        if final is None:
+            assert [step.allocated for step in txn.all(Decide)] == [SECOND], replies
+            assert txn.outcome == RESULT, replies
+            continue
+        assert txn.kinds_after(FinishAll) == [ReportResult], replies
+        if final is DENIED:
+            assert txn.outcome is DENIED, replies
+        else:
+            assert KEYS[txn.outcome.check] == (b"1a", b"0a")[replies.index(final)], replies
+
+
+def test_a_final_rejection_of_the_commit_aborts_without_an_outcome_query():
+    for reply, outcome in (
+        (Answer(Code.CHECK_FAILED, (1, 5)), CheckFailed),
+        (Answer(Code.VERSION_MISMATCH, (5, 1)), VersionMismatch),
+        (Answer(Code.VALUE_TOO_LONG, (5, 1)), ValueTooLong),
+        (Answer(Code.NOT_A_NUMBER, (1,)), NotANumber),
+        (CONFLICT, TxnResult),
+        (Answer(Code.ABORTED), TxnResult),
+        (Answer(Code.SESSION_EXPIRED), TxnResult),
+    ):
+        txn = Transaction().run({Decide: [reply]})
+
+        assert txn.kinds_after(Decide)[:2] == [FinishAll, Release], reply
+        assert (txn.told[0], type(txn.outcome)) == ((1, False), outcome), reply
+        if outcome is not TxnResult:
+            position = txn.outcome.check if outcome is CheckFailed else txn.outcome.operation
+            assert KEYS[position] == b"2a", reply
+
+
+INCONCLUSIVE = (MOVED, Answer(Code.SEQUENCE_STALE), SILENCE, OutcomeUnknown("lost"), DENIED)
+
+
+def test_an_inconclusive_commit_that_was_aborted_is_replanned_under_a_new_id():
+    for reply in INCONCLUSIVE:
+        txn = Transaction().run({Decide: [reply], QueryOutcome: [ok(0)]})
+
+        assert txn.all(QueryOutcome) == [QueryOutcome(FIRST, TIMEOUT)], reply
+        if reply is DENIED:
+            assert (txn.told, txn.outcome) == ([(1, False)], DENIED)
+            continue
+        assert (txn.told, txn.outcome) == ([(1, False), (2, True)], RESULT), reply
+        retry = txn.all(Decide)[1]
+        assert (retry.allocated, shards(retry), retry.others) == (SECOND, [HOME], (0, 1, 2))
+
+
+def test_an_inconclusive_commit_that_was_applied_is_only_resent_for_its_result():
+    for reply, again in product(INCONCLUSIVE, (ok(13, 12), None, *INCONCLUSIVE)):
+        txn = Transaction().run({Decide: [reply, again], QueryOutcome: [ok(1)]}, {QueryOutcome: 1})
+
+        first, resent = txn.all(Decide)
+        assert resent == first._replace(seconds=TIMEOUT - 1), (reply, again)
+        assert txn.told == [(1, True)], (reply, again)
+        assert txn.kinds_after(ScheduleForget) == [Decide, Release, ReportResult], (reply, again)
+        if again == ok(13, 12):
+            assert txn.outcome == RESULT, reply
+        else:
+            assert type(txn.outcome) is OutcomeUnknown, (reply, again)
+
+
+def test_a_transaction_with_an_unknown_outcome_is_never_retried():
+    for reply, outcome in product(INCONCLUSIVE, (NOT_FOUND, SILENCE, Answer(Code.BAD_COMMAND))):
+        txn, case = Transaction().run({Decide: [reply], QueryOutcome: [outcome]}), (reply, outcome)
+
+        assert txn.told == ([(1, False)] if outcome is NOT_FOUND else []), case
+        assert txn.all(Release) == [Release(FIRST)], case
+        assert type(txn.outcome) is (PermissionDenied if reply is DENIED else OutcomeUnknown), case
+
+
+def test_the_protocol_continues_after_the_caller_has_timed_out():
+    for commit, queries, told in (
+        (ok(13, 12), [], [(1, True)]),
+        (CONFLICT, [], [(1, False)]),
+        (None, [None, ok(1)], [(1, True)]),
+        (None, [None, ok(0)], [(1, False)]),
+        (None, [None, None], []),
+    ):
+        txn = Transaction().run({Decide: [None, commit], QueryOutcome: queries}, {Decide: TIMEOUT})
+
+        first, report, second = txn.steps[4:7]
+        assert type(report.outcome) is OutcomeUnknown
+        assert second == first._replace(seconds=LINGER_SECONDS)
+        waits = [step.seconds for step in txn.all(QueryOutcome)]
+        assert waits == ([0, LINGER_SECONDS] if queries else [])
+        assert (txn.told, txn.all(Release)) == (told, [Release(FIRST)]), (commit, queries)
+
+
+def test_no_commit_is_sent_at_the_deadline():
+    txn = Transaction().run(durations={AllocateId: TIMEOUT - 0.25, PrepareAll: 0.25})
+
+    assert txn.all(PrepareAll)[0].seconds == 0.25
+    assert txn.kinds_after(PrepareAll) == [Release, FinishAll, ReportResult]
+    assert (txn.told, type(txn.outcome)) == ([(1, False)], Unavailable)
+
+
+def test_the_backoff_grows_to_its_limit_and_ends_at_the_deadline():
+    txn = Transaction().run({ProbeHome: [SILENCE] * STEPS_MAX})
+
+    pauses = [step.seconds for step in txn.all(Pause)]
+    assert all(pause <= PAUSE_SECONDS_MIN * 2**at for at, pause in enumerate(pauses))
+    assert PAUSE_SECONDS_MAX / 2 < max(pauses) <= PAUSE_SECONDS_MAX
+    assert txn.now == START + TIMEOUT
+    assert isinstance(txn.steps[-2], Pause), "no attempt starts at the deadline"
+
+
+def test_a_timeout_names_the_last_obstacle():
+    for checks, reply, cause in (
+        (CHECKS, SILENCE, "no leader"),
+        (CHECKS, OutcomeUnknown("the write may have been applied: lost"), "lost"),
+        (CHECKS, MOVED, "the transaction's shards moved during the attempt"),
+        (CHECKS[:2], CONFLICT, "another transaction held '3a', '3a', '2a'"),
+        (CHECKS, CONFLICT, "another transaction held '3a', '3a', '2a' ..."),
+    ):
+        txn = Transaction(checks).run({Decide: [reply], QueryOutcome: [ok(0)]}, {Decide: TIMEOUT})
+
+        assert (type(txn.outcome), str(txn.outcome)) == (Unavailable, f"{cause}: nothing was done")
+
+
+def test_an_unexpected_rejection_names_the_shard_that_sent_it():
+    rejection = Answer(Code.WRONG_GROUP, (7,))
+
+    small = Transaction().run({PrepareAll: [[rejection, ok(10)]]})
+    large = Transaction(kind=LargeCoordinator).run({Decide: [rejection], QueryOutcome: [ok(0)]})
+
+    assert "shard 1" in str(small.outcome)
+    assert f"shard {HOME}" in str(large.outcome)
+
+
+def test_without_two_phase_commit_the_error_names_the_first_key_in_another_group():
+    for writes, groups, operation, shard in (
+        (WRITES, (2, 1, 2, 1), 2, 0),
+        (WRITES, (2, 1, 2, 2), 1, 3),
+        (WRITES[:1], (2, 1, 2, 1), None, 0),
+    ):
+        txn = Transaction(CHECKS, writes, groups).run({ProbeHome: ["n2 is old"]}, {Pause: TIMEOUT})
+
+        error = txn.outcome
+        assert txn.kinds_after(ProbeHome) == [Pause, ReportResult]
+        assert type(error) is NotOneShard and "n2 is old" in str(error)
+        assert (error.operation, error.shard, error.first) == (operation, shard, 1)
+
+
+def test_missing_support_is_not_reported_as_a_usage_error_once_it_is_irrelevant():
+    one_group = Transaction(groups=(1, 1, 1, 1)).run({ProbeHome: ["n2 is old"]}, {Pause: TIMEOUT})
+    upgraded = Transaction().run({ProbeHome: ["n2 is old"]}, {PrepareAll: TIMEOUT})
+
+    assert type(one_group.outcome) is type(upgraded.outcome) is Unavailable
+
+
+def test_only_a_transaction_with_much_data_gets_extra_time_and_keepalives():
+    assert Transaction(size=SMALL_BYTES).run().steps == Transaction().run().steps
+    seconds = PREPARE_SECONDS + 2
+    for prepare_takes, commit_gets in ((0, seconds), (TIMEOUT - 1, 1)):
+        txn = Transaction(size=SLOW_LINK_BYTES).run(durations={PrepareAll: prepare_takes})
+
+        before, prepare, after = txn.steps[3:6]
+        assert txn.kinds_after(AllocateId)[:4] == [KeepAlive, PrepareAll, KeepAlive, Decide]
+        assert before == KeepAlive(FIRST, prepare.parts, seconds, False)
+        assert (prepare.seconds, after) == (seconds, before._replace(seconds=commit_gets))
+
+
+def test_the_commit_of_a_large_transaction_has_no_parts():
+    txn = Transaction((), kind=LargeCoordinator).run({Decide: [CONFLICT]}, {Decide: TIMEOUT})
+
+    assert txn.all(Decide) == [Decide(FIRST, (), (0, 1, 2, 3), TIMEOUT)]
+    assert "held '3a', '2a', '1a' ..." in str(txn.outcome)
+
+
+def test_a_failed_read_under_locks_aborts_without_a_commit():
+    def locked_read(shares, _, **timing):
+        return LockedRead(shares, pytest.fail, **timing)
+
+    txn = Transaction(writes=(), kind=locked_read).run({Await: [DENIED]})
+
+    assert txn.kinds_after(Await) == [Release, FinishAll, ReportResult]
+    assert (txn.told, txn.outcome) == ([(1, False)], DENIED)
+
+
+def test_a_transaction_queues_for_its_keys_unless_a_write_would_outdate_its_checks():
+    for kind, operand, queues in (
+        (CheckKind.AT_LEAST, 5, True),
+        (CheckKind.VERSION, None, True),
+        (CheckKind.VERSION, 0, True),
+        (CheckKind.VERSION, 5, False),
+        (CheckKind.VALUE, b"", False),
+    ):
+        keys = Transaction((*CHECKS[:2], Check(kind, b"0b", operand))).coordinator.queue_keys
+
+        assert set(keys) == ({*KEYS, b"0b"} if queues else set()), (kind, operand)
