@@ -500,7 +500,9 @@ def rows() -> list[Row]:
         Row("T20", "transactions of dead clients are never resolved", never_resolve, ("test",),
             tests("tests/simulation/test_transaction_scenarios.py")),
         Row("T21", "the first of two checks on a key releases the shared lock",
-            release_shared_lock_early, TXN_CHECKS, txn_model(8)),
+            release_shared_lock_early, ("test",),
+            tests("tests/shardkv/group/statemachine/test_transaction_table.py::"
+                  "test_a_shared_read_lock_is_held_until_its_last_transaction_finishes")),
         Row("T22", "a participant's reserved versions are not persisted",
             versions_are_reserved_in_memory, TXN_CHECKS, txn_model()),
         Row("T23", "a participant prepared during a transfer does not migrate",
