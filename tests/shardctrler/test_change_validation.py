@@ -13,6 +13,7 @@ from shardctrler.commands import (
     Recover,
     RestoreConfig,
     SetAccess,
+    UpdateMembers,
 )
 from shardctrler.machine import SESSIONS_SKIPPED, dry_run
 from shardctrler.types import RETIRED
@@ -84,3 +85,14 @@ def test_a_full_session_table_accepts_sessions_again_once_idle_ones_expire():
     controller.apply_entry(ExpireSessions(((1, 0), (2, 0))))
 
     assert [controller.apply_entry(OpenSession()) for _ in range(2)] == [ok(3), ok(4)]
+
+
+def test_a_repeated_membership_update_succeeds_without_a_change():
+    controller, update = Controller(), UpdateMembers(1, 5, group(9).members)
+    controller.join(1)
+    assert controller.ask(update) == ok(1)
+    before = controller.machine.view
+
+    assert controller.ask(update) == ok(1)
+
+    assert controller.machine.view == before

@@ -1,6 +1,5 @@
 """Tests that the controller's rows match its memory, through restarts, snapshots and restores."""
 
-from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -105,7 +104,13 @@ def test_a_machine_without_rows_has_the_initial_state():
     machine = ControllerMachine(NSHARDS)
 
     assert (machine.access, machine.session_activity()) == (NO_ACCESS, {})
-    machine.view = populated().machine.view._replace(config=replace(machine.config(), number=2))
+
+
+def test_only_the_newest_configuration_is_served_without_reading_a_row():
+    machine = ControllerMachine(NSHARDS)
+    machine.view = dry_run(populated().machine.view, Leave((2,)))
+
+    assert machine.config(2) == machine.view.config
     with pytest.raises(AssertionError, match="configuration 1 is missing"):
         machine.config(1)
 

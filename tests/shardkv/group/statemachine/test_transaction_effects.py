@@ -2,6 +2,7 @@
 
 from itertools import product
 
+import msgpack
 import pytest
 
 from shardkv.group.statemachine.transactions import parse_integer
@@ -25,6 +26,7 @@ from shardkv.protocol.commands import (
     WithShardTimes,
 )
 from shardkv.types import ABSENT, DONE, Answer, Code
+from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, ok, row
 
 NOW = 100
@@ -234,9 +236,31 @@ def test_a_prepared_write_stores_a_deadline_only_for_a_new_ttl():
     shards = Shards()
     shards.prepare((), tuple(Addition(b"n", 1, None, ttl) for ttl in (None, KEEP_TTL_MS, 2000)))
 
-    part = shards.group.machine.shards[S0].txns.pop_part(shards.group.rows, ID)
+    writes = [
+        (Op.PUT, b"n", b"6", 2, 0, 0),
+        (Op.PUT, b"n", b"7", 3, -1, 0),
+        (Op.PUT, b"n", b"8", 4, 2000, NOW + 2000),
+    ]
+    assert shards.group.copy(S0)[b"p\0\0"] == msgpack.packb((1, ID, 1, (), writes))
 
-    assert [(each.ttl, each.due) for each in part.writes] == [(0, 0), (-1, 0), (2000, NOW + 2000)]
+
+def test_an_unconditional_put_does_not_read_the_old_value():
+    shards, read = Shards(), set()
+
+    class RecordingRows(MemoryRows):
+        def get(self, key):
+            read.add(key)
+            return super().get(key)
+
+    shards.group.rows = RecordingRows(shards.group.rows.map)
+    writes = (BatchWrite(Op.PUT, b"n", b"v", None, 2000), BatchWrite(Op.APPEND, b"t", b"v"))
+
+    shards.commit(Participant(S0, (), writes))
+    shards.prepare((), writes)
+    shards.finish()
+
+    prefix = shards.group.machine.shards[S0].data_prefix
+    assert read & {prefix + b"n", prefix + b"t"} == {prefix + b"t"}
 
 
 @pytest.mark.parametrize("key", [b"n", b"never written"])
