@@ -27,6 +27,7 @@ TERMINATE_AFTER = $(if $(TIMEOUT_PROGRAM),$(TIMEOUT_PROGRAM) --kill-after=10 $(1
 TEST_SECONDS_MAX ?= 2400
 DEMO_SECONDS_MAX ?= 3600
 PYTEST_ARGS ?=
+JOBS ?= 2
 
 # Every pip started from here obeys constraints.txt. Only environment variables reach pip's isolated
 # build environments; newer versions of pip read the second one there. The value is a URL because pip
@@ -102,11 +103,11 @@ docker-run: docker-build  ## start a cluster of three containers; stop it with `
 	docker compose exec kv-0 shardkv status
 
 # The tests of a file run on one worker, so that tests of real processes can share a cluster.
-# tests/conftest.py assigns the files.
+# tests/conftest.py assigns the files. Every worker collects all tests, so each one adds CPU time.
 # Hypothesis's `ci` profile generates the same examples in every run and sets no deadline for them.
 TESTS = $(call INTERRUPT_AFTER,$(TEST_SECONDS_MAX)) $(BIN)/python -m pytest -q --hypothesis-profile=ci
-test: $(DEV_STAMP)  ## run the quick tests (about 3 minutes); PYTEST_ARGS=tests/raft selects a directory
-	$(TESTS) -n 4 --dist loadfile -m quick $(PYTEST_ARGS)
+test: $(DEV_STAMP)  ## run the quick tests (2 to 5 minutes); options: PYTEST_ARGS=tests/raft JOBS=2
+	$(TESTS) -n $(JOBS) --dist loadfile -m quick $(PYTEST_ARGS)
 
 slow-tests: $(DEV_STAMP)  ## run the tests marked `slow`
 	$(TESTS) -n 3 --dist loadfile -m 'slow and not (quick or release or real)' $(PYTEST_ARGS)
@@ -118,7 +119,6 @@ lint: $(DEV_STAMP)  ## run ruff, mypy and the import rules without changing any 
 	$(BIN)/python -m pytest -q tests/test_architecture.py
 
 SEEDS ?= 1..200
-JOBS ?= 2
 
 simulate: $(STAMP)  ## run a simulator campaign; options: SEEDS=1..200 JOBS=2
 	$(BIN)/python -m simulator --seeds $(SEEDS) --jobs $(JOBS)

@@ -16,15 +16,22 @@ import pytest
 import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
+from pytest_shardkv import NO_FAULTS
 from tests.support import strict
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
-from tests.support.tiers import mark_gate_cases, mark_other_cases_slow, mark_quick_cases
+from tests.support.tiers import (
+    mark_gate_cases,
+    mark_other_cases_slow,
+    mark_quick_cases,
+    may_have_quick_tests,
+)
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadFileScheduling
     from xdist.workermanage import WorkerController
 
+ROOT = Path(__file__).parents[1]
 REAL = ("tests/processes/", "tests/shardkv/http/test_real_node.py")
 LONG = ("tests/simulation/", "tests/labs/")
 """Directories with slow files. They run first, which leaves short files to balance the end."""
@@ -38,10 +45,7 @@ REWRITTEN = """
     migration_model paced_moves raft_hosts raft_scripts recipe_store replica_moves shard_moves
     simulated_backups tls_gateways transaction_model weaker_reads
 """.split()  # noqa: SIM905
-"""The support modules in which pytest shows the operands of a failed `assert`.
-
-Their full names would make them inputs of every release suite (`tools/checks/inputs.py`).
-"""
+"""The support modules in which pytest shows the operands of a failed `assert`."""
 pytest.register_assert_rewrite(*(f"tests.support.{name}" for name in REWRITTEN))
 
 
@@ -101,6 +105,20 @@ def pytest_configure(config: pytest.Config) -> None:
     install_progress(config)
 
 
+def lacks_quick_tests(path: Path) -> bool:
+    """Return whether this is a test file that `make test` does not need to import."""
+    if not (path.match("test_*.py") and path.is_relative_to(ROOT)):
+        return False
+    is_slow = path.relative_to(ROOT).as_posix().startswith(REAL)
+    return not may_have_quick_tests(path.read_text(encoding="utf-8"), is_slow=is_slow)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("markexpr") == "quick" and lacks_quick_tests(collection_path):
+        return True
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
     """Let each worker compile a different share of the test files first.
@@ -112,6 +130,7 @@ def pytest_collection(session: pytest.Session) -> None:
     if "workerinput" not in vars(config):
         return
     files = sorted(file for tests in config.args for file in Path(tests).rglob("test_*.py"))
+    files = [file for file in files if not pytest_ignore_collect(file.absolute(), config)]
     share = int(config.workerinput["workerid"][2:])
     for file in files[share :: config.workerinput["workercount"]]:
         with suppress(Exception, pytest.skip.Exception):  # Collection reports the error again.
@@ -140,6 +159,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if "monkeypatch" in getattr(item, "fixturenames", ()) or item.get_closest_marker("patches"):
             item.add_marker(pytest.mark.skip(reason=strict.CANNOT_PATCH))
+
+
+@pytest.hookimpl(tryfirst=True)  # A worker must not have sent the report yet.
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Drop the notice that `shardkv_sim` injected no fault. Most tests of the fixture need none."""
+    if NO_FAULTS in report.user_properties:
+        report.user_properties.remove(NO_FAULTS)
 
 
 @pytest.hookimpl(optionalhook=True)

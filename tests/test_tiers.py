@@ -1,10 +1,25 @@
 """Tests for the selection of cases for `make test` and the gate."""
 
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
 
+from tests.conftest import ROOT, lacks_quick_tests
 from tests.support.tiers import mark_gate_cases, mark_other_cases_slow
+
+
+@pytest.mark.slow
+def test_the_files_that_make_test_does_not_import_have_no_quick_tests() -> None:
+    """No target would run such a test. Pytest never ignores a file that is named as an argument."""
+    ignored = list(filter(lacks_quick_tests, ROOT.glob("tests/**/*.py")))
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "quick", *ignored]
+
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, result.stdout
+    assert "deselected" in result.stdout
 
 
 @pytest.mark.parametrize(

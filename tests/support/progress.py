@@ -90,6 +90,16 @@ class Progress:
             self.report()
 
 
+class NoDots:
+    """A pytest plugin that prints nothing for a test that passed."""
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
+        if report.when == "call" and report.passed and not hasattr(report, "wasxfail"):
+            return "passed", "", "PASSED"
+        return None
+
+
 def install_progress(config: pytest.Config) -> None:
     """Report progress in the pytest process that owns the terminal or log, and not in workers."""
     if hasattr(config, "workerinput") or not config.pluginmanager.has_plugin("terminalreporter"):
@@ -101,3 +111,5 @@ def install_progress(config: pytest.Config) -> None:
 
     is_shared = bool(getattr(config.option, "numprocesses", None))
     config.pluginmanager.register(Progress(say, is_shared=is_shared))
+    if is_shared and config.get_verbosity() < 0:
+        config.pluginmanager.register(NoDots())

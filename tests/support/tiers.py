@@ -1,5 +1,6 @@
 """Sets the markers that decide which cases of a test run in `make test` and in the CI gate."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -8,6 +9,16 @@ import pytest
 TIERS = ("slow", "release", "real")
 SEED_PARAMETERS = ("seed", "seeds", "first_seed")
 GATE_SEEDS = 2
+MODULE_TIER = re.compile(rf"(?m)^pytestmark = \[?\s*pytest\.mark\.({'|'.join(TIERS)})\b")
+
+
+def may_have_quick_tests(source: str, *, is_slow: bool) -> bool:
+    """Return False if a test file has a tier as a whole, and makes no exception with `smoke`.
+
+    Args:
+        is_slow: Whether the file's location makes all of its tests `slow`.
+    """
+    return "smoke" in source or not (is_slow or MODULE_TIER.search(source))
 
 
 def mark_other_cases_slow(items: Iterable[pytest.Item]) -> None:
