@@ -385,5 +385,5 @@ def rows() -> list[Row]:
                   "test_migrating_shard_is_watched_at_its_source")),
         Row("U24", "a new leader expires keys without a grace period", no_grace_period, ("test",),
             tests("tests/simulation/test_ttl.py::"
-                  "test_a_lease_outlives_ten_minutes_without_a_majority")),
+                  "test_a_lease_outlives_an_outage_longer_than_its_ttl")),
     ]  # fmt: skip

@@ -210,8 +210,8 @@ async def leased(cluster: TtlCluster, ttl: float, keys: int = 12) -> Lease:
     return lease
 
 
-def outlives_ten_minutes() -> bool:
-    """Return whether a lease survives ten minutes in which no group has a quorum.
+def outlives_outage(seconds: float) -> bool:
+    """Return whether a lease survives an outage in which no group has a quorum.
 
     All nodes stay up and their clocks keep running, so every key looks long overdue to the next
     leader.
@@ -223,7 +223,7 @@ def outlives_ten_minutes() -> bool:
         for one, other in combinations(cluster.nodes.values(), 2):
             cluster.network.cut(one.address, other.address)
             cluster.network.cut(other.address, one.address)
-        await asyncio.sleep(600.0)
+        await asyncio.sleep(seconds)
         assert not lease.lost.is_set(), "no group could have reported the lease as lost"
         cluster.network.heal()
         await asyncio.sleep(60.0)
@@ -236,16 +236,20 @@ def outlives_ten_minutes() -> bool:
 
 
 @pytest.mark.smoke
+def test_a_lease_outlives_an_outage_longer_than_its_ttl() -> None:
+    assert outlives_outage(50.0)
+
+
 @pytest.mark.release
 def test_a_lease_outlives_ten_minutes_without_a_majority() -> None:
-    assert outlives_ten_minutes()
+    assert outlives_outage(600.0)
 
 
 @pytest.mark.release
 def test_lease_expires_in_outage_without_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
 
-    assert not outlives_ten_minutes()
+    assert not outlives_outage(50.0)
 
 
 def keeps_leases(seed: int, seconds: float = 40.0) -> bool:
