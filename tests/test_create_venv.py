@@ -90,6 +90,7 @@ def test_noise_does_not_change_the_winner(rounds: list[list[float]], expected: i
     assert fastest(rounds) == expected
 
 
+@pytest.mark.slow
 def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) -> None:
     slow = script(tmp_path / "slow", "while read line; do echo 60; done")
 
@@ -113,6 +114,7 @@ def test_an_interpreter_without_wheels_wins_only_if_it_is_clearly_faster(
     assert Path(winner.path).name == expected
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
 def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
     newer = python("a", 15, compiler=f"g++ -nostdinc -I '{tmp_path}'")
@@ -126,6 +128,7 @@ def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
     assert newer.problem(needs_headers=False) is None
 
 
+@pytest.mark.slow
 def test_missing_build_tools_are_reported_before_anything_is_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +158,7 @@ def test_windows_is_told_to_use_wsl(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         create_venv.main([str(tmp_path / "venv")])
 
 
+@pytest.mark.slow
 def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:
     script(tmp_path / "a/python3", "exit 127")
     script(tmp_path / "a/python3.12", "echo not Python")
@@ -203,6 +207,7 @@ def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_pa
     assert inspect(f"{tmp_path}/bin/python") == inspect(sys.executable)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("target", "flags"), [("all", ""), ("fast", " --headers")])
 def test_make_and_make_fast_use_the_script(tmp_path: Path, target: str, flags: str) -> None:
     commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", target)

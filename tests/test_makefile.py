@@ -38,6 +38,7 @@ def test_every_released_target_still_runs_commands(tmp_path: Path) -> None:
         assert make("--dry-run", f"VENV={tmp_path}", target), target
 
 
+@pytest.mark.slow
 def test_help_lists_the_common_targets_and_ends_with_help_all() -> None:
     (common,) = re.findall(r"(?m)^COMMON_TARGETS := (.+)$", makefile_text())
 
@@ -47,6 +48,7 @@ def test_help_lists_the_common_targets_and_ends_with_help_all() -> None:
     assert "`make help-all`" in output.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("available", [[], ["timeout"], ["gtimeout"]], ids=str)
 def test_time_limits_use_the_program_that_exists(available: list[str], tmp_path: Path) -> None:
     for name in ("make", "sed", "find"):

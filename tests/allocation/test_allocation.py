@@ -45,6 +45,8 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.smoke("the newcomer dies")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_scripted_cluster_recovers_without_harm(name: str) -> None:
     result = simulate(SCRIPTS[name])
@@ -52,6 +54,7 @@ def test_a_scripted_cluster_recovers_without_harm(name: str) -> None:
     assert result.violation is None, result.report()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 7])
 def test_a_generated_cluster_recovers_without_harm(seed: int) -> None:
     result = simulate(generate(seed))

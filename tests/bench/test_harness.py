@@ -49,6 +49,7 @@ def test_a_wrong_etcd_path_is_rejected(tmp_path: Path, capsys: pytest.CaptureFix
     assert "is not an executable; check --etcd" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @needs_linux("/proc")
 def test_the_quota_row_is_skipped_without_cgroups(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -155,6 +155,7 @@ def test_a_shared_network_belongs_to_a_container_that_only_sleeps(name: str) -> 
     assert all("network_mode" in service for service in services.values())
 
 
+@pytest.mark.slow
 def test_the_service_keeps_a_browser_at_one_pod_for_as_long_as_a_login_lasts() -> None:
     (service,) = (
         one["spec"]

@@ -23,6 +23,7 @@ def test_a_stored_drill_ends_with_the_right_data(name: str) -> None:
     assert result.violation is None, result.report(plan=PLANS[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3, *map(slow, range(4, 41))])
 def test_a_generated_drill_ends_with_the_right_data(seed: int) -> None:
     result = simulate(generate(seed))

@@ -147,6 +147,8 @@ def test_a_blocked_direct_port_is_tried_again_later(monkeypatch: pytest.MonkeyPa
     run(scenario())
 
 
+@pytest.mark.smoke("blocked-built-in client")
+@pytest.mark.slow
 @pytest.mark.parametrize("is_built_in", [True, False], ids=["built-in client", "grpcio client"])
 @pytest.mark.parametrize("direct_port", ["disabled", "blocked", "known to be blocked"])
 def test_the_probe_stream_frees_its_slot_before_the_connection_needs_it(

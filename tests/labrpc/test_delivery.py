@@ -182,6 +182,18 @@ ENDINGS: dict[str, Callable[[Link], object]] = {
 }
 
 
+@pytest.mark.smoke(
+    "grpcio grpc-RST_STREAM",
+    "built-in grpc-truncated reply",
+    "built-in grpc-GOAWAY",
+    "built-in direct-malformed reply",
+    "built-in direct-RST_STREAM",
+    "blocking grpc-truncated reply",
+    "blocking grpc-server shutdown",
+    "blocking grpc-client shutdown",
+    "blocking direct-wrong peer",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("kind", CLIENTS)
 def test_calls_around_the_end_of_a_stream(kind: str, ending: str) -> None:
@@ -232,6 +244,8 @@ def test_a_call_that_times_out_during_the_handshake_is_never_sent(kind: str) -> 
     run(scenario())
 
 
+@pytest.mark.smoke("built-in grpc")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CLIENTS)
 def test_the_server_rejects_only_calls_that_it_has_not_started(kind: str) -> None:
     async def scenario() -> None:

@@ -459,6 +459,7 @@ def test_broken_connection_ends_its_stream_and_next_call_redials(
     go(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_peers")
 def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     """The gRPC stream can end while the last responses are in flight on the direct connection."""

@@ -66,6 +66,7 @@ def test_calls_over_the_limit_are_rejected_with_a_hint(limits: PortLimits, bound
     run(scenario())
 
 
+@pytest.mark.slow
 def test_single_large_call_is_admitted_despite_the_byte_limit() -> None:
     async def scenario() -> None:
         limits = PortLimits(connection_bytes_max=1)
@@ -354,6 +355,7 @@ def test_malformed_response_gives_an_unknown_outcome(answers: bytes) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_body_size_is_limited_to_4_mib() -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:

@@ -118,6 +118,7 @@ def test_direct_connection_without_a_tls_handshake_is_dropped(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_half_rotated_certificate_falls_back_to_grpc(
     pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -136,6 +137,7 @@ def test_half_rotated_certificate_falls_back_to_grpc(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_calls_and_frames_work_over_mutual_tls(pki: Pki) -> None:
     async def scenario() -> None:
         frames: list[bytes] = []

@@ -49,6 +49,7 @@ def test_messages_larger_than_the_flow_control_window_arrive_intact() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_http2_client_supports_tls(tmp_path: Path) -> None:
     files = Authority(tmp_path).sign("n1", ("n1", "IP:127.0.0.1"))
 

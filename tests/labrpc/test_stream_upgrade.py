@@ -157,6 +157,8 @@ async def node(*, is_batching: bool = True, close_grace_seconds: float = 0.2):
         await transport.close()
 
 
+@pytest.mark.smoke("0-grpcio server-grpcio client")
+@pytest.mark.slow
 @pytest.mark.parametrize("is_built_in", [True, False], ids=["built-in client", "grpcio client"])
 @pytest.mark.parametrize("is_batching", [True, False], ids=["batching server", "grpcio server"])
 @pytest.mark.parametrize("seed", some(range(4)))
@@ -252,6 +254,7 @@ def test_a_caller_that_came_through_a_proxy_is_not_reported(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_retrying_a_blocked_direct_port_loses_no_frame(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 

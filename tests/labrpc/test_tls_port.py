@@ -46,6 +46,8 @@ async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:
     return heard
 
 
+@pytest.mark.smoke("uvloop")
+@pytest.mark.slow
 def test_idle_handshakes_are_bounded_and_do_not_block_clients(
     runner: asyncio.Runner, tmp_path: Path
 ) -> None:
@@ -82,7 +84,8 @@ async def _end(reader: asyncio.StreamReader) -> bytes:
         return b""
 
 
-@pytest.mark.quick_cases(10)
+@pytest.mark.smoke("uvloop-3-partial")
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "partial"])
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 8, 50])
 def test_close_ends_pending_handshakes_and_keeps_established_connections(
@@ -121,6 +124,8 @@ def test_close_ends_pending_handshakes_and_keeps_established_connections(
         runner.run(main())
 
 
+@pytest.mark.smoke("uvloop")
+@pytest.mark.slow
 def test_silent_connections_give_way_to_a_client(runner, tmp_path, monkeypatch):
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 120.0)
     monkeypatch.setattr(tls_port, "SILENT_SECONDS", 0.0)
@@ -142,6 +147,8 @@ def test_silent_connections_give_way_to_a_client(runner, tmp_path, monkeypatch):
         runner.run(main())
 
 
+@pytest.mark.smoke("uvloop")
+@pytest.mark.slow
 def test_slow_handshake_is_disconnected(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

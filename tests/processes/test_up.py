@@ -48,7 +48,6 @@ def refusal(cluster: Cluster, *arguments: str | bytes, status: int = 1) -> str:
     return done.err
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(300)  # about forty commands, each a process
 def test_up_bootstraps_serves_stops_and_restarts_a_cluster(
     cluster: Cluster, tmp_path: Path

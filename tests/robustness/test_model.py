@@ -20,6 +20,8 @@ from tests.support.redis_wire import real_server
 REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes", "scripts", "databases")
 
 
+@pytest.mark.smoke("backup_model")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

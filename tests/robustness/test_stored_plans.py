@@ -14,6 +14,11 @@ from tests.robustness.steps import Plan
 pytestmark = pytest.mark.patches
 
 
+@pytest.mark.smoke(
+    "an export gives a replaced collection the TTL of the listed one",
+    "a prefix restore overwrites a value",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_stored_plan_agrees_with_the_model(name: str) -> None:
     result = simulate(Plan.load(plan_path(name)))
@@ -37,6 +42,7 @@ def test_every_stored_plan_belongs_to_one_bug() -> None:
     assert sorted(PLANS.iterdir()) == sorted(map(plan_path, BUGS))
 
 
+@pytest.mark.slow
 def test_a_saved_plan_loads_unchanged(tmp_path: Path) -> None:
     plan = generate(1, 20, required=FEATURES)
 

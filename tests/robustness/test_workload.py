@@ -10,6 +10,7 @@ from tests.support.seeds import some
 pytestmark = pytest.mark.patches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 41), quick=5))
 def test_every_outcome_agrees_with_the_model(seed: int) -> None:
     result = run_seed(seed)
@@ -25,6 +26,7 @@ def test_points_and_restores_agree_with_the_model() -> None:
     assert dict(result.calls).keys() >= {*BACKUP_OPS}
 
 
+@pytest.mark.slow
 def test_a_seed_always_gives_the_same_plan() -> None:
     assert generate(5, 50) == generate(5, 50) != generate(6, 50)
 

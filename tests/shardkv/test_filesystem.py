@@ -443,6 +443,7 @@ def test_files_are_read_through_the_caches_of_fsspec(
             assert file.read(50) == data[700_000:700_050]
 
 
+@pytest.mark.slow
 def test_a_directory_is_shown_once_whatever_its_keys_are(tmp_path: Path) -> None:
     fs = ShardKVFileSystem(path=os.fspath(tmp_path / "store"), skip_instance_cache=True)
     with fs._use_store() as kv:

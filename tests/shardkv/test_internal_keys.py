@@ -74,6 +74,7 @@ def test_a_short_prefix_names_no_namespace(prefix):
     assert not table.names_a_namespace(prefix)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)
@@ -105,6 +106,7 @@ def _tier(interface, form):
     return [pytest.mark.slow] * (form is table.HOME)  # The segments' selections include most.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("interface", "form"),
     [
@@ -118,6 +120,8 @@ async def test_bulk_operations_select_only_the_keys_that_users_named(interface, 
     await check(interface, selections_for(form), tmp_path)
 
 
+@pytest.mark.smoke("Fenced", "Http")
+@pytest.mark.slow
 @pytest.mark.parametrize("interface", [Fenced, DuringUpgrade, Http, Grpc])
 @in_virtual_time
 async def test_every_interface_spares_rows_that_sort_into_a_range(interface, tmp_path):
@@ -137,6 +141,8 @@ async def check(interface, chosen, directory):
         await api.close()
 
 
+@pytest.mark.smoke("False-7-/-", "False-6-/-\\x00")
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"", b"\0", b"{", b"{cart}"])
 @pytest.mark.parametrize("delimiter", [None, b"/"])
 @pytest.mark.parametrize(("reverse", "level"), [(False, 7), (True, 7), (False, 6)])
@@ -215,6 +221,7 @@ async def test_a_home_that_another_program_overwrote_does_not_release_the_segmen
         assert await stored(world.kv) == ALL_KEYS
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_deleting_a_copy_of_a_head_leaves_the_collection_whole():
     async with filled() as world:
@@ -306,6 +313,7 @@ async def test_during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_
 # Watches
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("existing", [False, True])
 @each_form
 @in_virtual_time
@@ -383,6 +391,7 @@ async def test_an_import_writes_no_internal_row_that_a_file_has_by_itself(tmp_pa
         assert await stored(world.kv) == set()
 
 
+@pytest.mark.slow
 def test_the_gateway_reads_the_examples_and_flushes_only_users_keys():
     async def scenario(world: World) -> None:
         await restore(world.kv)

@@ -43,7 +43,7 @@ TESTED_ELSEWHERE = {
     "http/test_users.py": r"http POST /login (name|secret)$",
     "client/test_multi_key_transfer.py": r"(asyncio|blocking) import_file skip_incomplete$",
 }
-"""Patterns for the options that another quick test checks."""
+"""Patterns for the options that another test checks."""
 EXEMPT = {
     r"\w+ session token$": "Every check of the option `session` passes its token this way.",
     r"\w+ compact timeout$": "Only an embedded store compacts, which needs a real disk.",

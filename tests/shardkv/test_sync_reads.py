@@ -46,6 +46,7 @@ def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
         next(iter(kv.list()))
 
 
+@pytest.mark.slow
 def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
     for _ in range(2):  # the second pass is a new process that does not know the outcome
         with shardkv.open(tmp_path / "store", shards=8) as kv:

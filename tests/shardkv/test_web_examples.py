@@ -51,6 +51,7 @@ def server(kv: shardkv.Store) -> Flask:
     return app
 
 
+@pytest.mark.slow
 def test_session_is_shared_across_servers_until_logout(kv: shardkv.Store) -> None:
     browser, other = server(kv).test_client(), server(kv).test_client()
     browser.post("/login/Ada")
@@ -67,6 +68,7 @@ def test_session_is_shared_across_servers_until_logout(kv: shardkv.Store) -> Non
     assert list(kv.list("session/")) == []
 
 
+@pytest.mark.slow
 def test_in_flight_request_does_not_undo_logout(kv: shardkv.Store) -> None:
     browser = server(kv).test_client()
     browser.post("/login/Ada")

@@ -19,6 +19,7 @@ def test_signals_of_a_scripted_cluster_are_true(name: str) -> None:
     assert result.violation is None, result.report()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3, *map(slow, range(4, 40))])
 def test_signals_of_a_generated_cluster_are_true(seed: int) -> None:
     result = simulate(generate(seed))

@@ -187,6 +187,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
     run(main(), seed="places")
 
 
+@pytest.mark.slow
 def test_coordinator_forgets_finished_transaction_of_dead_client() -> None:
     """The client finished every participant, but died before reporting that to the home shard."""
     was_done, seconds = abandon_after("finish")

@@ -129,6 +129,7 @@ def test_abandoned_backup_streams_are_released() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
     async def main() -> None:
         cluster = make_cluster("chunks")

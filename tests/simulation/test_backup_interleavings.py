@@ -35,6 +35,8 @@ async def join_or_leave(scene: Scene, step: int) -> None:
         await scene.controller.join([scene.cluster.joining(3)])
 
 
+@pytest.mark.smoke("full-outage", "full-new configuration", "fallback-outage")
+@pytest.mark.slow
 @pytest.mark.parametrize("disturbance", ["outage", "write", "new configuration"])
 @pytest.mark.parametrize("kind", STEPS)
 @in_virtual_time

@@ -36,6 +36,7 @@ def test_backup_keeps_transactions_atomic_across_failovers(seed: int) -> None:
     assert take_backups(seed, faults=FAULTS) >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_fenced", [True, False])
 def test_backup_and_large_transaction_do_not_wait_for_each_other(is_fenced: bool) -> None:
     """The backup starts after the first wave is prepared, and so defers the second."""

@@ -45,6 +45,7 @@ def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
     run(main(), seed="large")
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each transaction that commits or is rejected frees its share of the limit."""

@@ -136,6 +136,7 @@ def written(found: Mapping[bytes, bytes | None]) -> set[bytes]:
     return {key for key, value in found.items() if value == b"new"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 2])
 def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
     async def scenario(world: World) -> None:
@@ -164,6 +165,7 @@ BAD_ROWS: dict[type[ShardKVError], tuple[Any, Any]] = {
 }
 
 
+@pytest.mark.slow
 def test_bad_keys_fail_alone_and_the_first_one_is_reported() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put(b"raises the feature level", b"", ttl=0.5)
@@ -197,6 +199,7 @@ def test_get_many_reports_the_first_key_that_fails() -> None:
     with_users(scenario)
 
 
+@pytest.mark.slow
 def test_a_locked_key_neither_delays_nor_fails_the_others() -> None:
     async def scenario(world: World) -> None:
         release = await world.lock(LOCKED_KEY)
@@ -231,6 +234,7 @@ def test_a_shard_without_free_sessions_fails_only_its_own_keys() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_chunk_that_is_split_after_its_deadline_reports_no_negative_timeout() -> None:
     async def scenario(world: World) -> None:
         async def refuse_late(send: Send) -> bytes:
@@ -248,6 +252,7 @@ def test_a_chunk_that_is_split_after_its_deadline_reports_no_negative_timeout() 
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_chunk_whose_reply_is_lost_is_applied_once() -> None:
     async def scenario(world: World) -> None:
         async def lose_reply(send: Send) -> bytes:
@@ -267,6 +272,7 @@ def test_a_chunk_whose_reply_is_lost_is_applied_once() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("session_expires", [False, True])
 def test_a_chunk_with_an_unknown_outcome_is_not_sent_again_in_parts(session_expires: bool) -> None:
     async def scenario(world: World) -> None:
@@ -316,6 +322,7 @@ def test_a_delayed_chunk_has_no_effect_after_its_keys_were_sent_separately() -> 
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_refused_chunk_is_not_split_if_an_earlier_attempt_overtakes_the_refusal() -> None:
     async def scenario(world: World) -> None:
         async def delay(first: Send) -> bytes:
@@ -344,6 +351,7 @@ def test_a_refused_chunk_is_not_split_if_an_earlier_attempt_overtakes_the_refusa
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newest", [1, 2, 3])
 def test_bulk_writes_do_not_wait_for_an_upgrade(newest: int) -> None:
     async def scenario(world: World) -> None:
@@ -354,6 +362,7 @@ def test_bulk_writes_do_not_wait_for_an_upgrade(newest: int) -> None:
     simulate(scenario, older=newest)
 
 
+@pytest.mark.slow
 def test_ttls_and_sessions_apply_to_every_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -379,6 +388,7 @@ def test_ttls_and_sessions_apply_to_every_key(
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_with_an_old_configuration_writes_every_key_once() -> None:
     async def scenario(world: World) -> None:
         await world.writer.get(b"fetches the configuration")
@@ -396,6 +406,7 @@ def test_a_client_with_an_old_configuration_writes_every_key_once() -> None:
     simulate(scenario, groups=2)
 
 
+@pytest.mark.slow
 def test_a_transfer_throttles_its_shard_in_any_part_of_a_chunk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -412,6 +423,7 @@ def test_a_transfer_throttles_its_shard_in_any_part_of_a_chunk(
     assert sorted(charged) == sorted((shard_of(key), 30) for key in VALUES)
 
 
+@pytest.mark.slow
 def test_cancellation_releases_every_operation() -> None:
     async def scenario(world: World) -> None:
         await world.writer.put_many(VALUES)

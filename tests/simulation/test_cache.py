@@ -64,6 +64,7 @@ def test_key_is_cached_until_it_changes() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_cache_serves_during_outage_until_max_age() -> None:
     async def scenario(cluster: SimCluster, kv: Clerk, _: Clerk) -> None:
         await kv.put("a", "1")

@@ -152,6 +152,8 @@ def test_fault_flags_accept_the_names_of_earlier_releases(old: str, new: str) ->
     assert (arguments.also, arguments.faults) == ((new,), ("crash", new))
 
 
+@pytest.mark.smoke("flags4")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [

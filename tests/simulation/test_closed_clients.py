@@ -12,6 +12,7 @@ from shardkv.types import Put
 from simulator.cluster import SimCluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "known"), [("prepare", Unavailable), ("commit", OutcomeUnknown)])
 def test_closing_client_fails_in_flight_transaction_with_store_error(
     step: str, known: type[ShardKVError]

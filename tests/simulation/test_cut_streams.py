@@ -40,20 +40,16 @@ WITH_SIBLINGS = ("aio export_file", "cli list, with siblings", "cli export")
 Like `/events`, which needs no permission, these can succeed after the user has lost permission.
 """
 QUICK = {
+    ("aio files.open, with a retry", revocation),
+    ("aio export_file", expiry),
+    ("sync files.open, with a retry", revocation),
+    ("fsspec isfile", revocation),
+    ("cli export", expiry),
     ("http GET /watch", shutdown),
-    ("grpc Watch", listing_outage),
     ("http GET /events", shutdown),
-    ("http GET /kv/{key}, as a long poll", shutdown),
-    ("http GET /kv", shutdown),
     ("http GET /files/{key}", revocation),
     ("grpc Watch", shutdown),
-    ("grpc GetFile", revocation),
-    ("aio export_file", expiry),
-    ("aio cache", revocation),
-    ("sync files.open, with a retry", revocation),
-    ("aio files.open, with a retry", revocation),
-    ("cli export", expiry),
-    ("fsspec isfile", revocation),
+    ("grpc Watch", listing_outage),
 }
 """The cases that `make test` runs."""
 
@@ -88,13 +84,6 @@ def read(trial, stream):
         trial.world.run(trial.finish())
 
 
-@pytest.mark.smoke(
-    "cli delete-shutdown",
-    "cli du-revocation",
-    "cli files, get-revocation",
-    "cli list-revocation",
-    "cli watch-shutdown",
-)
 @pytest.mark.parametrize(("name", "cut"), list(cases()))
 @pytest.mark.exhaustive
 def test_stream_that_is_cut_at_any_step_fails_or_is_complete(world, name, cut):

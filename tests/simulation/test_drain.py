@@ -160,6 +160,7 @@ def run_scenario(
 either_way = pytest.mark.parametrize("policy", [HEALING, NO_HEALING], ids=["healing", "no healing"])
 
 
+@pytest.mark.slow
 @either_way
 def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
     async def scenario(scene: Scene) -> None:
@@ -174,6 +175,7 @@ def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
     run_scenario(scenario, "------", policy)
 
 
+@pytest.mark.slow
 @either_way
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy) -> None:
@@ -193,6 +195,7 @@ def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy
     run_scenario(scenario, "-----", policy, seed=seed)
 
 
+@pytest.mark.slow
 def test_healer_finishes_interrupted_drain_across_failover() -> None:
     async def scenario(scene: Scene) -> None:
         command = asyncio.ensure_future(scene.drain("n2"))
@@ -208,6 +211,7 @@ def test_healer_finishes_interrupted_drain_across_failover() -> None:
     run_scenario(scenario, "----")
 
 
+@pytest.mark.slow
 def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.cordon("n1")
@@ -241,6 +245,7 @@ def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
     run_scenario(scenario, "----")
 
 
+@pytest.mark.slow
 def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
@@ -257,6 +262,8 @@ def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> 
     run_scenario(scenario, "-----")
 
 
+@pytest.mark.smoke("in the wrong zone-healing")
+@pytest.mark.slow
 @either_way
 @pytest.mark.parametrize("rival", ["drained", "in the wrong zone"])
 def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealPolicy) -> None:
@@ -296,6 +303,7 @@ def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
     run_scenario(scenario, "----")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["command", "healing"])
 def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -309,6 +317,7 @@ def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
     run_scenario(scenario, "abcac", NO_HEALING if driver == "command" else HEALING)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_down_can_be_drained() -> None:
     async def scenario(scene: Scene) -> None:
         scene.nodes["n1"].crash()
@@ -347,6 +356,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
     run_scenario(scenario, "----")
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_replica_approved_before_a_drain_is_not_created_after_it(
     monkeypatch: pytest.MonkeyPatch,
@@ -376,6 +386,7 @@ def test_a_replica_approved_before_a_drain_is_not_created_after_it(
     run_scenario(scenario, "----", NO_HEALING)
 
 
+@pytest.mark.slow
 def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> None:
     async def scenario(scene: Scene) -> None:
         joining = asyncio.ensure_future(scene.join(2, "n4", "n1", "n2"))
@@ -390,6 +401,7 @@ def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> No
     run_scenario(scenario, "----", NO_HEALING)
 
 
+@pytest.mark.slow
 def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
@@ -405,6 +417,7 @@ def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
     run_scenario(scenario, "----")
 
 
+@pytest.mark.slow
 def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
@@ -417,6 +430,7 @@ def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
     run_scenario(scenario, "aabcb")
 
 
+@pytest.mark.slow
 def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
@@ -430,6 +444,7 @@ def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
     run_scenario(scenario, "abcb")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["current", "0.3.0"])
 def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -473,6 +488,7 @@ def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
     run_scenario(scenario, "abca")
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 was drained without a record, and n5 is a spare that never held a replica."""
@@ -510,6 +526,7 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
     )  # no new groups
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     """Commands race and die, a tool ignores the states, and nodes lose power."""
@@ -555,6 +572,7 @@ def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     run_scenario(scenario, "--------", seed=seed)
 
 
+@pytest.mark.slow
 @either_way
 @pytest.mark.parametrize("fault", ["small disk", "firewall"])
 def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy) -> None:
@@ -579,6 +597,7 @@ def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy)
     run_scenario(scenario, "-----", policy)
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_a_link_that_recovers() -> None:
     async def scenario(scene: Scene) -> None:
         scene.cluster.network.cut("n4", "n2")

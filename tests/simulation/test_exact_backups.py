@@ -196,6 +196,7 @@ async def test_a_write_between_hold_and_release_voids_the_point(scene: Scene) ->
         await PointMaker(scene.access()).make(await scene.access().survey(), outlast_the_hold)
 
 
+@pytest.mark.slow
 @in_quiet_cluster
 async def test_a_survey_prefers_the_leader_with_the_latest_term(scene: Scene) -> None:
     old, before = scene.cluster.leader(1), await scene.access().survey()
@@ -365,6 +366,7 @@ async def test_no_group_is_held_while_another_has_no_quorum(scene: Scene) -> Non
         await making
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["before 0.6.0", "pause"])
 def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
     async def main() -> None:

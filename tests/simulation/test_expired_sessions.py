@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import ShardId
@@ -12,6 +14,7 @@ from shardkv.types import Code, SessionId
 from simulator.cluster import SimCluster
 
 
+@pytest.mark.slow
 def test_cross_group_transactions_continue_after_session_expiry() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("forgotten"), nodes=3, groups=2, nshards=4)

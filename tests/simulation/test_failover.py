@@ -13,7 +13,7 @@ from tests.support.seeds import some
 OUTAGE_SECONDS_MAX = 0.2
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["group", "controller"])
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> None:
@@ -37,6 +37,7 @@ def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> Non
     run(main())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rejects", [False, True])
 def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None:
     """Plain resets hit every link at once; resets with false reports hit one link at a time."""

@@ -120,6 +120,7 @@ def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
         assert refused, "the node must refuse to start after losing promised data"
 
 
+@pytest.mark.slow
 def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> None:
     """The simulator does not depend on the product's own check of the promise."""
 

@@ -66,6 +66,7 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
     """The reader of a file did not request a stale read, so staleness must not fail it."""
 

@@ -94,6 +94,7 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     run_scenario(scenario, f"{seed}/{victim}")
 
 
+@pytest.mark.slow
 def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
@@ -133,6 +134,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
     run_scenario(scenario, "two")
 
 
+@pytest.mark.slow
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     """n4 and n5 are two of the three voters of groups 1 and 3, and a change needs a quorum."""
 
@@ -153,6 +155,7 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     run_scenario(scenario, "together")
 
 
+@pytest.mark.slow
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
     """The empty n7 is the replacement, but is paused and cannot catch up before n3 returns."""
 
@@ -179,6 +182,7 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
     run_scenario(scenario, "returns", nodes=7, groups=1)
 
 
+@pytest.mark.slow
 def test_dead_replacement_node_is_replaced_by_another() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()

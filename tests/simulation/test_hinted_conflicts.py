@@ -45,7 +45,7 @@ async def deliver_all(sides: Sides) -> None:
 # Requests that arrive late
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("value", [b"late", None], ids=["put", "delete"])
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
@@ -74,6 +74,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
@@ -86,6 +87,7 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_contended_key_is_still_written_through_its_group() -> None:
     async def scenario(sides: Sides) -> None:
         async def hammer() -> None:
@@ -135,7 +137,7 @@ OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("first", OWN_WRITES)
 def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None:
     async def scenario(sides: Sides) -> None:
@@ -159,7 +161,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
 
 
 @pytest.mark.smoke("n2-(b'1', b'2')-present")
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 @pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (None, b"2")], ids=str)
 @pytest.mark.parametrize("stays_down", ["n1", "n2"])
@@ -183,6 +185,7 @@ def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hinted", [False, True], ids=["applied", "hinted"])
 def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) -> None:
     async def scenario(sides: Sides) -> None:
@@ -201,6 +204,7 @@ def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) 
     run_scenario(scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("consistency", ["one", "linearizable"])
 def test_client_does_not_supersede_own_write_that_its_read_missed(
     consistency: str,
@@ -264,7 +268,7 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", DELETES)
 def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     async def scenario(sides: Sides) -> None:
@@ -281,6 +285,7 @@ def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     run_scenario(scenario, keeps=("cart/", "{cart/"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
     has_replica: bool, monkeypatch: pytest.MonkeyPatch
@@ -305,6 +310,7 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.partition()
@@ -321,6 +327,7 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.partition()
@@ -419,6 +426,7 @@ def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
     run_scenario(scenario, older="n3")
 
 
+@pytest.mark.slow
 def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
     async def scenario(sides: Sides) -> None:
         await crash_after_delivery(sides)

@@ -56,6 +56,7 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     async def body(sides: Sides) -> None:
         here = sides.here
@@ -75,6 +76,7 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
     async def body(sides: Sides) -> None:
         clock = asyncio.get_running_loop().time
@@ -152,6 +154,7 @@ def test_cancelled_write_is_not_delivered_later() -> None:
     run_scenario(body)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("key", [b"cart/7", b"cart/8"], ids=["there", "absent"])
 def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     async def body(sides: Sides) -> None:
@@ -172,6 +175,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_hinted_write_does_not_replace_value_it_could_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -208,6 +212,7 @@ def test_node_sees_delete_of_key_that_it_wrote() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_node_without_replica_expires_its_cached_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -223,6 +228,7 @@ def test_node_without_replica_expires_its_cached_write(
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_continuously_written_key_is_still_handed_off() -> None:
     async def body(sides: Sides) -> None:
         await sides.partition()
@@ -239,6 +245,7 @@ def test_continuously_written_key_is_still_handed_off() -> None:
     run_scenario(body)
 
 
+@pytest.mark.slow
 def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
     async def body(sides: Sides) -> None:
         many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(2 * SIBLINGS_MAX + 1)}

@@ -39,7 +39,7 @@ def hang(cluster: SimCluster, key: bytes, how: str = "pause") -> Callable[[], No
     return cluster.network.heal
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
@@ -63,6 +63,7 @@ def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
     run_with_gateways(scenario, gateways=0, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
     async def scenario(world: World) -> None:
@@ -80,6 +81,7 @@ def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
     run_with_gateways(scenario, gateways=0, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
     async def scenario(world: World) -> None:
@@ -95,7 +97,7 @@ def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
     run_with_gateways(scenario, seed=seed)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("node", range(3))
 def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
     async def scenario(world: World) -> None:
@@ -111,7 +113,7 @@ def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
     run_with_gateways(scenario)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
 def test_a_large_write_does_not_mistake_a_hung_leader_for_a_slow_link(how: str) -> None:
     async def scenario(world: World) -> None:

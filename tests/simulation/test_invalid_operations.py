@@ -31,7 +31,7 @@ def any_nodes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(invalid_operations, "valid_part", lambda *_: None)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_nodes")
 def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     commands = ["GET ?", "TTL ?", "EXISTS ?", "SET ? v", "INCR ?", "DEL ?", "EXPIRE ? 5"]
@@ -54,6 +54,8 @@ def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.smoke("older nodes-spread")
+@pytest.mark.slow
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("consistency", ["linearizable", "spread"])
 def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None:
@@ -97,6 +99,8 @@ def test_a_bad_renewal_fails_alone(version: int) -> None:
     with_users(scenario)
 
 
+@pytest.mark.smoke("True-writer")
+@pytest.mark.slow
 @pytest.mark.parametrize("user", [OPS, WRITER], ids=lambda user: user.name)
 @pytest.mark.parametrize("permissions_change", [False, True])
 def test_a_node_answers_the_valid_operations_of_a_frame(

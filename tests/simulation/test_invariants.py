@@ -71,6 +71,7 @@ def test_a_module_that_lists_invariants_lists_all_that_it_prints() -> None:
             assert set(ID.findall(source)) <= set(listed), path
 
 
+@pytest.mark.slow
 def test_every_required_probe_is_counted_somewhere() -> None:
     sources = [path for path in (ROOT / "simulator").rglob("*.py") if path.name != "observer.py"]
     text = "".join(path.read_text(encoding="utf-8") for path in sources)

@@ -170,6 +170,7 @@ def test_results_and_failures_refer_to_the_callers_positions() -> None:
     run(main(), seed="positions")
 
 
+@pytest.mark.slow
 def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("limits"), nodes=3, groups=1, nshards=2)

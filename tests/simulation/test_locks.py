@@ -128,6 +128,7 @@ def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_leader_reports_lock_queue_status() -> None:
     """The leader responds at once if the status is final, and otherwise when the claim is first.
 
@@ -161,6 +162,7 @@ def _servers(cluster: SimCluster) -> list[GroupServer]:
     return [s for each in assemblies if each is not None for s in each.service.groups.values()]
 
 
+@pytest.mark.slow
 def test_lock_holder_can_be_queried() -> None:
     async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -192,6 +194,7 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_writes_through_a_lost_lock_are_fenced() -> None:
     """The claim is deleted manually. Fencing applies in whichever group owns the written key."""
 
@@ -300,6 +303,7 @@ def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_waiter_requeues_when_its_claim_is_deleted(
     is_old: bool, monkeypatch: pytest.MonkeyPatch
@@ -330,6 +334,7 @@ def test_waiter_requeues_when_its_claim_is_deleted(
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_cancelled_waiter_leaves_the_queue() -> None:
     async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, third, *_rest = clerks
@@ -436,6 +441,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
     """Exiting must not wait for the TTL, which may be a day."""
 
@@ -471,6 +477,7 @@ def test_lock_rejects_reentry_and_invalid_arguments() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
     async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
@@ -517,6 +524,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     return found[0]
 
 
+@pytest.mark.slow
 def test_partitioned_holder_is_unsure_before_lock_passes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -550,6 +558,7 @@ def test_late_claim_reply_does_not_extend_lock_validity() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_lock_object_is_reusable_after_timeout() -> None:
     async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
         lock = clerks[1].lock("a", wait=1)
@@ -562,6 +571,7 @@ def test_lock_object_is_reusable_after_timeout() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """K5: one renewal is applied after 2.5 s and its response takes 4 s more.
 
@@ -591,6 +601,7 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_report_holder_regardless_of_renewal_order() -> None:
     async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         async with clerks[0].lock("a", ttl=5, value="holds") as held:

@@ -289,6 +289,7 @@ def test_directory_tracks_membership_monotonically() -> None:
     run_scenario("directory", scenario)
 
 
+@pytest.mark.slow
 def test_replacing_a_dead_node_with_itself_is_refused() -> None:
     async def scenario(cluster: SimCluster, operators: Operators) -> None:
         await operators.replace("n2", "n2")
@@ -299,6 +300,7 @@ def test_replacing_a_dead_node_with_itself_is_refused() -> None:
     run_scenario(0, scenario, clients=1)
 
 
+@pytest.mark.slow
 def test_a_waiting_command_learns_the_new_address_of_a_node() -> None:
     async def replace(relocation: Relocation) -> None:
         relocation._operator.nodes["n4"] = "former-address"

@@ -53,7 +53,8 @@ async def stall(nodes: Iterable[SimNode]) -> None:
         await asyncio.sleep(0.5 + turn / 100)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.smoke("2-5-True")
+@pytest.mark.slow
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("voters", [3, 5])
 @pytest.mark.parametrize("seed", range(3))
@@ -88,7 +89,7 @@ def test_a_leader_that_loses_power_while_it_is_paused_is_replaced_early() -> Non
     run(main())
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("delay", [0.001, 0.1])
 @pytest.mark.parametrize("stalled", ["leader", "followers"])
 def test_stalls_shorter_than_the_election_timeout_change_no_term(stalled: str, delay: float):
@@ -120,6 +121,7 @@ def test_a_leader_that_only_one_follower_cannot_reach_keeps_its_groups() -> None
     run(main())
 
 
+@pytest.mark.slow
 def test_a_network_outage_shorter_than_a_heartbeat_interval_changes_no_term() -> None:
     async def main() -> None:
         cluster, leader = await started(0)
@@ -153,6 +155,7 @@ def test_a_longer_election_timeout_tolerates_a_longer_network_outage() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_only_a_silent_leader_is_probed(monkeypatch: pytest.MonkeyPatch) -> None:
     probed = []
     is_unreachable = SimTransport.is_unreachable

@@ -78,6 +78,7 @@ def test_steps_whose_responses_are_lost_are_counted_once() -> None:
     run(main(), seed="lost responses")
 
 
+@pytest.mark.slow
 def test_a_failure_reports_how_many_keys_were_deleted() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("partway"), nodes=3, groups=1, nshards=1)

@@ -163,6 +163,7 @@ def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_expired_keys_disappear_from_ranges_and_counts() -> None:
     async def scenario(world: World) -> None:
         clerk = world.clerk

@@ -54,6 +54,8 @@ READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
 }
 
 
+@pytest.mark.smoke("snapshot", "locked_snapshot", "file_gc")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", READS)
 def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
     async def main() -> None:
@@ -102,6 +104,7 @@ REVIEWED_READS = {
 """The number of lines in each file that match `MAY_USE_LEASE`."""
 
 
+@pytest.mark.slow
 def test_only_reviewed_code_sends_a_get_that_may_use_the_lease() -> None:
     root, found = Path(shardkv.__file__).parent, {}
     for file in root.rglob("*.py"):
@@ -118,6 +121,7 @@ def test_only_reviewed_code_sends_a_get_that_may_use_the_lease() -> None:
     assert not new, f"use `_internals.read_row` unless the read serves a user's get: {new}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 7)))
 def test_invariants_hold_with_leases_under_faults(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -157,6 +161,7 @@ def test_simulator_detects_followers_that_ignore_their_hold(
             play(seed, config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 4)))
 def test_invariants_hold_with_the_startup_hold_of_nodes_that_use_no_leases(
     seed: int, monkeypatch: pytest.MonkeyPatch

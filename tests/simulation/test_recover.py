@@ -298,7 +298,6 @@ def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
     run_scenario(main(), f"two operators/{seed}")
 
 
-@pytest.mark.smoke("the controller's word")
 @pytest.mark.parametrize("at", ["the controller's word", "the birth"])
 def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
     async def main() -> None:
@@ -496,7 +495,7 @@ def test_recovered_controller_learns_missed_configurations(
     run_scenario(main(), name)
 
 
-@pytest.mark.smoke
+@pytest.mark.smoke("at once")
 @pytest.mark.parametrize("cut_off", [False, True], ids=["at once", "by a second apply"])
 def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> None:
     """Only a node of another group has received the latest user table."""

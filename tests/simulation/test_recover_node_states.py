@@ -41,6 +41,7 @@ def test_recovered_controller_learns_missed_node_states() -> None:
     run_scenario(main(), name)
 
 
+@pytest.mark.slow
 def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
     name = "reused address"
 

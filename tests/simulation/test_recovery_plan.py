@@ -6,6 +6,8 @@ provides a plan for every prefix of the history.
 
 import asyncio
 
+import pytest
+
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
@@ -22,6 +24,7 @@ MOVE_SECONDS = 2.0
 """Long enough for a migration to finish despite the partitioned follower."""
 
 
+@pytest.mark.slow
 def test_the_plan_lists_the_shards_that_arrived_in_missed_configurations_and_stayed() -> None:
     async def main() -> None:
         # Only nodes with a healing policy serve the status that the plan requests.

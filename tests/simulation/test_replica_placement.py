@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from math import inf
 
+import pytest
+
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
@@ -68,6 +70,7 @@ def zones_of(cluster: SimCluster) -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_returning_zone_gets_its_replicas_back() -> None:
     async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         cluster.nodes["n3"].kill()
@@ -83,6 +86,7 @@ def test_returning_zone_gets_its_replicas_back() -> None:
     )  # no new groups
 
 
+@pytest.mark.slow
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         await asyncio.sleep(2)  # let the healer record the node's zone
@@ -97,6 +101,7 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     run_scenario(scenario, "abca", replace(POLICY, manual_transfer_seconds=20.0))
 
 
+@pytest.mark.slow
 def test_operator_leader_placement_overrides_colocation() -> None:
     """The controller's leader must stay too, because a new healer would not know of the moves."""
 

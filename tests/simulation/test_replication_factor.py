@@ -63,6 +63,7 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     run_scenario(scenario, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
 
+@pytest.mark.slow
 def test_no_replicas_are_added_without_a_replication_factor() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for _ in range(3):

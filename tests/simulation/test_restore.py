@@ -82,6 +82,7 @@ async def move(cluster: SimCluster, controller: ControllerClient, shard: ShardId
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_values_and_versions_are_restored_and_new_versions_are_higher() -> None:
     async def main() -> None:
         old = await started("values")
@@ -146,6 +147,7 @@ def test_a_file_is_restored() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_an_idempotency_key_in_the_backup_still_deduplicates() -> None:
     async def main() -> None:
         old = await started("idempotency")
@@ -161,6 +163,7 @@ def test_an_idempotency_key_in_the_backup_still_deduplicates() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_cluster_with_an_http_front_and_a_stopped_node_is_restored(tmp_path: Path) -> None:
     async def main() -> None:
         old = await started("front")

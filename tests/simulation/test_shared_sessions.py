@@ -46,6 +46,7 @@ def session_counts(cluster: SimCluster) -> list[int]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_concurrent", [False, True])
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_a_client_has_one_session_in_each_shard(seed: int, is_concurrent: bool) -> None:
@@ -65,6 +66,7 @@ def test_a_client_has_one_session_in_each_shard(seed: int, is_concurrent: bool) 
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_mixed_writes_in_one_session_are_applied_once_on_a_lossy_network(seed: int) -> None:
     async def main() -> None:

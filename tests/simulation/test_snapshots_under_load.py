@@ -55,6 +55,8 @@ def test_snapshot_retries_if_key_changes_before_validation(
     run(main(), seed=1)
 
 
+@pytest.mark.smoke("the keys are locked")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost_max", "kind", "call"),
     [

@@ -41,6 +41,7 @@ def client(world: World) -> Clerk:
     return clerk
 
 
+@pytest.mark.slow
 def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
     async def scenario(world: World) -> None:
         kv = world.kv
@@ -65,6 +66,7 @@ def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
     run_with_gateways(scenario, gateways=0)
 
 
+@pytest.mark.slow
 def test_replacement_by_smaller_cluster_fails_watch() -> None:
     async def scenario(world: World) -> None:
         watch = await world.kv.watch("a")
@@ -79,7 +81,7 @@ def test_replacement_by_smaller_cluster_fails_watch() -> None:
     run_with_gateways(scenario, gateways=0)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("node", range(3))
 def test_one_reused_address_does_not_fail_watch(node: int) -> None:
     async def scenario(world: World) -> None:
@@ -114,6 +116,7 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.slow
 def test_a_cache_recovers_when_its_permission_is_restored() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         keys = [f"web/{number}" for number in range(5)]
@@ -141,6 +144,7 @@ def test_a_cache_recovers_when_its_permission_is_restored() -> None:
     with_users(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
@@ -156,6 +160,7 @@ def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) 
     run_with_gateways(scenario, gateways=0)
 
 
+@pytest.mark.slow
 def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
     async def scenario(world: World) -> None:
         kv, keys = world.kv, [f"{number}" for number in range(16)]

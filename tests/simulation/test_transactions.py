@@ -160,6 +160,7 @@ def run_scenario(
     return run(main(), seed="transactions")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) -> None:
     upgrades: dict[str, Callable[[], None]] = {}
@@ -192,6 +193,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
     run_scenario(scenario, before_join=downgrade)
 
 
+@pytest.mark.slow
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
     """This includes shards other than the home shard, because the reply has each shard's epoch."""
 

@@ -191,6 +191,7 @@ def test_an_idle_node_puts_several_chunks_into_one_entry(
     run(main(), seed="idle")
 
 
+@pytest.mark.slow
 def test_large_values_keep_a_log_entry_each(batches: list[int]) -> None:
     async def main() -> None:
         transfer = await Transfer.prepare("large", keys=40, value_bytes=SMALL_CHUNK_BYTES)
@@ -242,6 +243,7 @@ def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int
     run(main(), seed="writes")
 
 
+@pytest.mark.slow
 def test_a_new_leader_continues_after_an_interrupted_batch(batches: list[int]) -> None:
     async def main() -> None:
         transfer = await Transfer.prepare("interrupted", keys=1_000)

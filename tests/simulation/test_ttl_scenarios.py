@@ -223,6 +223,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     run(main(), seed="still")
 
 
+@pytest.mark.slow
 def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """The owner's renewals may not have been received while the shard was migrating."""
 

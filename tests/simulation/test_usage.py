@@ -150,6 +150,7 @@ def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) 
     with_users(scenario)
 
 
+@pytest.mark.slow
 def test_key_names_need_permission_to_list_the_prefix() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         for _ in range(3):
@@ -262,6 +263,7 @@ def test_http_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     with_world(tmp_path, scenario, fronts=3)
 
 
+@pytest.mark.slow
 def test_hot_waits_until_a_new_stores_node_has_registered() -> None:
     async def main() -> None:
         async with shardkv.aio.open(":memory:") as kv:

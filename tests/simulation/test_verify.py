@@ -250,6 +250,7 @@ def test_divergent_replica_and_shard_are_reported() -> None:
     run_scenario(scenario, 1, groups=1)
 
 
+@pytest.mark.slow
 def test_simulator_detects_divergent_replica() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
@@ -294,6 +295,7 @@ def test_divergence_between_two_replicas_is_undecided() -> None:
     run_scenario(scenario, 2, groups=1, replicas=2)
 
 
+@pytest.mark.slow
 def test_unresponsive_replica_is_skipped() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
@@ -307,6 +309,7 @@ def test_unresponsive_replica_is_skipped() -> None:
     run_scenario(scenario, 3, groups=1)
 
 
+@pytest.mark.slow
 def test_node_without_verify_support_is_skipped_and_reported() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)

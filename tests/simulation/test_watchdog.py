@@ -49,6 +49,8 @@ async def blocks(patch: pytest.MonkeyPatch) -> None:
     threading.Event().wait()
 
 
+@pytest.mark.smoke("waits_forever", "blocks")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hang", [retries_forever, waits_forever, ignores_cancellation, spins, blocks]
 )

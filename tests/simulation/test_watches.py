@@ -60,6 +60,7 @@ def tasks_of_watches() -> int:
     return sum(" coro=<Feed." in repr(task) for task in asyncio.all_tasks())
 
 
+@pytest.mark.slow
 def test_watch_reports_changes_under_its_prefix() -> None:
     async def scenario(_: SimCluster, kv: Clerk) -> None:
         await kv.put("config/old", "1")
@@ -75,6 +76,7 @@ def test_watch_reports_changes_under_its_prefix() -> None:
     on_a_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_watch_with_existing_starts_with_current_keys() -> None:
     async def scenario(_: SimCluster, kv: Clerk) -> None:
         for number in range(30):
@@ -88,6 +90,7 @@ def test_watch_with_existing_starts_with_current_keys() -> None:
     on_a_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_single_key_watch_ignores_other_keys() -> None:
     async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("", key="boss")
@@ -99,6 +102,7 @@ def test_single_key_watch_ignores_other_keys() -> None:
     on_a_cluster(scenario)
 
 
+@pytest.mark.slow
 def test_change_is_delivered_immediately() -> None:
     """Delivery must not wait for the long poll to time out."""
 
@@ -140,6 +144,7 @@ def test_watch_continues_across_failovers() -> None:
     on_a_cluster(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_changes_being_read_are_delivered_when_shards_arrive(
     monkeypatch: pytest.MonkeyPatch,
@@ -296,6 +301,7 @@ def test_only_long_polls_are_coalesced() -> None:
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_closing_the_store_ends_its_watches() -> None:
     async def scenario(_: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
@@ -466,6 +472,7 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "BUFFER_BYTES_MAX", 100)
 

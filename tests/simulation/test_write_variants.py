@@ -193,6 +193,8 @@ def tag_of(node: OneNode, shard: int) -> bytes:
     return b"{%b}" % node.keys(shard, 1)[0]
 
 
+@pytest.mark.smoke("optimistic transaction", "transaction in one shard")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

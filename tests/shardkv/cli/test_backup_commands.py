@@ -69,6 +69,7 @@ def recorded_times(cli: SimulatedCli) -> tuple[int, int]:
     return last_backup_time(directory), last_point_time(directory)
 
 
+@pytest.mark.slow
 def test_a_point_has_the_writes_up_to_its_last_second_and_no_later_one(cli: SimulatedCli) -> None:
     written = {}
 
@@ -115,6 +116,7 @@ def test_every_form_of_at_selects_its_point(cli: SimulatedCli) -> None:
     assert not list(Path().glob("new*"))
 
 
+@pytest.mark.slow
 def test_a_listed_delete_is_undone_without_overwriting_newer_keys(cli: SimulatedCli) -> None:
     async def make_mistakes() -> None:
         await cli.kv.put_many({"user/1": "old", "user/2": "old", "x": "old"})
@@ -139,6 +141,7 @@ def test_a_listed_delete_is_undone_without_overwriting_newer_keys(cli: Simulated
     assert found == {b"user/1": b"old", b"user/2": b"new", b"x": None}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("place", "count"), [("history", 1), ("file://history", 1), (URL, 2)])
 def test_a_restart_continues_a_series_only_under_a_lock(cli: SimulatedCli, place, count) -> None:
     follow(cli, place, asyncio.sleep(1))
@@ -154,6 +157,7 @@ def test_a_restart_continues_a_series_only_under_a_lock(cli: SimulatedCli, place
             assert "another process" in cli.run(f"backup {place} --follow", 5).err
 
 
+@pytest.mark.slow
 def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) -> None:
     monkeypatch.setattr(remote, "PART_BYTES", 500)
     monkeypatch.setattr(service, "CHUNK_BYTES_MAX", 300)
@@ -179,6 +183,7 @@ def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) 
         assert [getattr(g, field) for g in point.groups] == [getattr(g, field) for g in full.groups]
 
 
+@pytest.mark.slow
 def test_an_export_has_the_ttl_that_remained_at_the_backup(cli: SimulatedCli) -> None:
     cli.wait(cli.kv.put("{a} long", "", ttl=20))
     cli.wait(cli.kv.put("{a} short", "", ttl=3))  # Its expiry advances the shard's clock.
@@ -207,6 +212,7 @@ def test_a_backup_during_a_migration_has_every_key(cli: SimulatedCli) -> None:
     assert len(exported(cli, "full", "first")) == cli.json("backup verify full")["keys"] == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_following", [False, True])
 def test_keep_days_keeps_the_start_of_its_window(cli: SimulatedCli, is_following: bool) -> None:
     for day, flag, left in (
@@ -225,6 +231,7 @@ def test_keep_days_keeps_the_start_of_its_window(cli: SimulatedCli, is_following
         assert [round((seconds(one["points"][0]) - EPOCH) / DAY, 2) for one in listed(cli)] == left
 
 
+@pytest.mark.slow
 def test_keep_leaves_the_newest_backups(cli: SimulatedCli) -> None:
     made = []
     for cli.clock_error in (0, DAY, 2 * DAY):
@@ -233,6 +240,7 @@ def test_keep_leaves_the_newest_backups(cli: SimulatedCli) -> None:
         assert recorded_times(cli) == (pytest.approx(cli.now(), abs=2), 0)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("words", ["all --keep 1", f"{URL} --keep-days 1"])
 def test_a_backup_that_cannot_prune_succeeds_but_is_not_recorded(cli, monkeypatch, words) -> None:
     def refuse(*_, **__):
@@ -248,6 +256,7 @@ def test_a_backup_that_cannot_prune_succeeds_but_is_not_recorded(cli, monkeypatc
     assert recorded_times(cli) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["full", URL])
 def test_rate_slows_a_backup_down_even_beyond_wait(cli: SimulatedCli, place: str) -> None:
     for key in "abc":
@@ -272,6 +281,7 @@ def test_a_backup_without_snapshots_fails_after_wait(cli: SimulatedCli, monkeypa
     cli.run(f"backup verify {place}", 1)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("damaged", [0, 1])
 def test_damage_to_one_series_fails_the_commands_that_read_it(cli: SimulatedCli, damaged) -> None:
     uploads = [cli.json(f"backup {URL}") for cli.clock_error in (0, DAY)]

@@ -172,6 +172,8 @@ LARGE = {
 }
 
 
+@pytest.mark.smoke("too many writes to one key", "value too long")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 def test_large_batch_is_applied_completely_or_not_at_all(name: str) -> None:
     asked, error = LARGE[name]

@@ -44,6 +44,7 @@ def read(file: Path) -> list[ExportRow]:
         return list(read_export(stream))
 
 
+@pytest.mark.slow
 def test_export_round_trips_byte_for_byte(tmp_path: Path) -> None:
     rows = [(key, key[::-1]) for key in ODD] + [
         (b"empty", b""),
@@ -62,6 +63,7 @@ def test_empty_export_is_a_valid_file(tmp_path: Path) -> None:
     assert read(write(tmp_path / "out", [])) == []
 
 
+@pytest.mark.slow
 def test_import_writes_every_exported_row(tmp_path: Path) -> None:
     rows = [(key, b"value of " + key[:10]) for key in ODD[:-1]]
     file = write(tmp_path / "out", rows)

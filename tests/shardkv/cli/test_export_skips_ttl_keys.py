@@ -49,6 +49,7 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old_nodes", [False, True])
 def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: bool) -> None:
     async def main() -> None:

@@ -88,6 +88,7 @@ async def silence() -> None:
 # The ordinary case
 
 
+@pytest.mark.slow
 def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> None:
     kv, large = world.kv, bytes(VALUE_BYTES_MAX)
     assert hand_offs(lambda: kv.put("large", large)) == 1, "the first one measures the link"
@@ -134,6 +135,7 @@ def test_the_calls_keep_the_signatures_of_the_clerk(name: str) -> None:
     assert getattr(Store, name).__doc__ == getattr(Clerk, name).__doc__
 
 
+@pytest.mark.slow
 def test_messages_of_every_size_around_the_length_prefixes_are_exact(world: World) -> None:
     """The heads of requests and replies are encoded by hand, and their lengths are varints."""
     for size in (*range(140), *range(16_330, 16_400), *range(65_480, 65_550), 1024 * 1024):
@@ -184,6 +186,7 @@ async def fail_internally() -> None:
     raise Refused("INTERNAL", "the handler failed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["unknown", "internal", "silence", "shutdown", "move"])
 def test_ambiguous_write_is_retried_with_the_same_sequence_number(
     world: World, fault: str, monkeypatch: pytest.MonkeyPatch
@@ -463,6 +466,7 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
         world.kv.get("k")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_neither_uses_nor_ends_the_connections_of_its_parent(world: World) -> None:
     pool = world.transport.blocking_pool()
@@ -579,6 +583,7 @@ def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPat
     wait_for(is_trimmed, "the end of the idle connection")
 
 
+@pytest.mark.slow
 def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     address = world.nodes[0].address
     world.nodes[0].server._wire.address = "elsewhere:1"

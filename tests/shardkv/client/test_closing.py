@@ -34,6 +34,7 @@ def test_closing_an_awaited_store_releases_its_directory(tmp_path, method):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", CLOSERS)
 def test_closing_inside_the_block_releases_the_directory_and_keeps_its_error(tmp_path, method):
     async def main():
@@ -46,6 +47,7 @@ def test_closing_inside_the_block_releases_the_directory_and_keeps_its_error(tmp
         asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_concurrent_close_returns_only_when_the_directory_is_released(tmp_path):
     async def main():
         kv = await shardkv.aio.open(tmp_path, shards=1)
@@ -97,6 +99,7 @@ def test_listing_raises_if_another_thread_closes_the_store(filled):
         list(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["watch", "store"])
 def test_watch_loop_ends_if_another_thread_closes_it_during_the_listing(filled, closed):
     watch = filled.watch("key/", existing=True)

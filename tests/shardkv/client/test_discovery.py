@@ -60,6 +60,7 @@ async def node_of(cluster: bytes) -> AsyncIterator[Address]:
         await transport.close()
 
 
+@pytest.mark.slow
 def test_dead_addresses_are_skipped() -> None:
     async def scenario() -> None:
         async with node_of(ONE) as node:

@@ -7,6 +7,7 @@ import pytest
 import shardkv
 
 
+@pytest.mark.slow
 def test_expire_and_persist_change_ttl_but_not_version(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         version = kv.put("k", "v")

@@ -127,6 +127,7 @@ def test_earlier_exports_can_be_imported(kv: shardkv.Store, name: str, expires: 
     assert (kv.remaining("user/t") is not None) == expires
 
 
+@pytest.mark.slow
 def test_a_failed_write_says_which_lines_were_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

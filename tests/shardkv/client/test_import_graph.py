@@ -44,6 +44,7 @@ def package_graph(package: str) -> dict[str, set[str]]:
     return import_graph(sources)
 
 
+@pytest.mark.slow
 def test_the_client_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.client")
 
@@ -51,6 +52,7 @@ def test_the_client_has_no_import_cycle() -> None:
     TopologicalSorter(graph).prepare()
 
 
+@pytest.mark.slow
 def test_the_http_api_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.http")
 

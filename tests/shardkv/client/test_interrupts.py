@@ -57,6 +57,8 @@ def handler(request: pytest.FixtureRequest) -> Iterator[None]:
     signal.signal(signal.SIGUSR1, before)
 
 
+@pytest.mark.smoke("object")
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler")
 def test_a_view_does_not_report_a_signal_as_a_codec_error(kv: shardkv.Store) -> None:
     kv.put("view/key", "value")

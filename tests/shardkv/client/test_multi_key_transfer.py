@@ -124,7 +124,8 @@ async def versions(kv: aio.Store) -> dict[bytes, int]:
     return {row.key: row.version async for row in kv.list()}
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.smoke("q-json-legacy_list")
+@pytest.mark.slow
 @any_list
 @pytest.mark.parametrize("kind", WRITERS)
 @pytest.mark.parametrize("prefix", [b"", b"q"])
@@ -140,7 +141,8 @@ async def test_a_plain_export_skips_and_counts_large_collections(
     assert await kv.import_file(path) == (1, 1)
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.smoke("one-native-legacy_list")
+@pytest.mark.slow
 @any_list
 @binary_formats
 @pytest.mark.parametrize("lost", ["all", "one"])
@@ -166,7 +168,7 @@ async def test_a_head_without_all_its_segments_is_refused(
     assert await versions(kv) == before | {b"a": (await kv.get_row("a")).version}
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.slow
 @any_list
 @binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
@@ -237,6 +239,7 @@ async def test_a_damaged_collection_is_left_out_of_an_export(kv: aio.Store, tmp_
     assert [row.key async for row in kv.list("new/")] == [b"new/a"]
 
 
+@pytest.mark.quick_cases(1)
 @any_format
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
 @on_store
@@ -278,6 +281,7 @@ async def test_a_lock_is_neither_taken_from_its_holder_nor_restored(
     assert await kv.import_file(new) == (0, 0)
 
 
+@pytest.mark.quick_cases(1)
 @any_format
 @on_store
 async def test_siblings_stay_with_their_key(kv: aio.Store, tmp_path: Path, kind: str) -> None:
@@ -300,6 +304,7 @@ async def test_a_plain_export_counts_the_siblings_outside_its_prefix(
     assert (await export(kv, tmp_path, "csv", b"cart"))[1].startswith("skipped 1 siblings")
 
 
+@pytest.mark.slow
 @binary_formats
 @on_store
 async def test_the_rows_of_a_file_are_not_transferred_separately(
@@ -335,7 +340,8 @@ async def test_a_key_that_is_due_but_not_yet_expired_is_counted(
     assert await kv.export_file(tmp_path / "out.jsonl") == (0, 0, 1, 0)
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.smoke("19")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_the_segments_of_an_old_list_are_those_that_the_gateway_reads(seed: int) -> None:
     rng, effects = Random(seed), [("LHOME", HOME, b"q", 0), ("RPIECES", 0, 1, 9, 1, 0, 4)]
@@ -354,6 +360,7 @@ def test_the_segments_of_an_old_list_are_those_that_the_gateway_reads(seed: int)
         assert set(head.children()) == {child.number for child in children} - {None}
 
 
+@pytest.mark.slow
 @on_store
 async def test_an_export_has_only_the_segments_that_its_heads_need(
     kv: aio.Store, tmp_path: Path

@@ -38,6 +38,7 @@ async def times_out(message: str) -> AsyncIterator[None]:
     assert loop.time() - started >= TIMEOUT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["expire", "persist"])
 def test_ttl_change_times_out_if_the_key_is_always_overwritten(
     call: str, monkeypatch: pytest.MonkeyPatch
@@ -63,6 +64,7 @@ def test_ttl_change_times_out_if_the_key_is_always_overwritten(
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_delete_many_times_out_if_the_key_is_always_created_and_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -86,6 +88,7 @@ def test_delete_many_times_out_if_the_key_is_always_created_and_deleted(
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_cache_miss_times_out_while_it_waits_for_another_callers_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -110,6 +113,7 @@ def test_cache_miss_times_out_while_it_waits_for_another_callers_read(
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_file_delete_times_out_if_the_file_is_always_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -31,6 +31,7 @@ def passing(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
     yield ahead
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
@@ -66,6 +67,7 @@ def test_ttl_elapses_while_store_is_closed(tmp_path: Path, passing: list[float])
             kv.put("other", str(day), ttl=3600)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_wall_clock_set_back_expires_no_keys(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
@@ -127,6 +129,7 @@ def test_lease_deletes_keys_on_exit_and_reports_lost_keys(tmp_path: Path) -> Non
                 kv.lease(ttl)
 
 
+@pytest.mark.slow
 def test_lease_detects_overwritten_or_deleted_key(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv, kv.lease(ttl=5) as here:
         here.put("boss", "me")

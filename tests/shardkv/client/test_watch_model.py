@@ -250,6 +250,8 @@ class ReadBarrierIsSkipped(World):
         return super().answer(place, barrier=False)
 
 
+@pytest.mark.smoke("ListsBeforeTheFirstRequest")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "broken",
     [

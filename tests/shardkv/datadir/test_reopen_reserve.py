@@ -63,6 +63,7 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
                 assert kv.get("1") == values[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost", "advice"),
     [

@@ -156,6 +156,7 @@ def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: P
     run_scenario(scenario, "balance", nodes=4, groups=1, replicas=3, nshards=4)
 
 
+@pytest.mark.slow
 def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -> None:
     async def scenario(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
         async with http_on(simulated, tmp_path) as fronts:

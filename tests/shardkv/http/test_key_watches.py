@@ -26,6 +26,7 @@ def events(answer: Answer) -> list[tuple[str, Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -62,6 +63,7 @@ def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
@@ -101,6 +103,7 @@ def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
     """This lets a client wait for a key without polling."""
 
@@ -162,6 +165,7 @@ def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
     """nginx buffers responses unless a header disables that."""
 
@@ -220,6 +224,7 @@ def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_rejected_watch_releases_its_slot(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         for _ in range(STREAMS_MAX + 1):

@@ -91,6 +91,7 @@ def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
+@pytest.mark.slow
 @needs_linux("the process metrics")
 def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     found = used(tmp_path)
@@ -124,6 +125,7 @@ def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     assert sum(operations.values()) == sum(frames.values())
 
 
+@pytest.mark.slow
 def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def formats() -> list[float]:
@@ -149,6 +151,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield rule["alert"], rule["expr"]
 
 
+@pytest.mark.slow
 @needs_linux("the process metrics")
 def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
     """This covers every metric, and every label that is used for selection or grouping."""

@@ -135,6 +135,7 @@ async def check_rejections(world: World, route: Route, valid: Call, names: Itera
                 assert advice in answer.json()["detail"], (route.method, call, answer)
 
 
+@pytest.mark.slow
 def test_every_route_rejects_its_own_and_the_safety_options_if_misplaced(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await populate(world)
@@ -147,7 +148,7 @@ def test_every_route_rejects_its_own_and_the_safety_options_if_misplaced(tmp_pat
     with_world(tmp_path, scenario, get_writes=True)
 
 
-@pytest.mark.smoke("POST /cluster/compact", "POST /cluster/join")
+@pytest.mark.smoke("POST /cluster/compact")
 @pytest.mark.slow
 @pytest.mark.parametrize("route", WRITES, ids=route_id)
 def test_a_misplaced_option_is_rejected_and_nothing_is_written(

@@ -58,6 +58,7 @@ def test_superseded_replica_does_not_block_readiness() -> None:
     assert "shardkv ctl retire 7 n7" in document["warnings"][0]
 
 
+@pytest.mark.slow
 def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
     async def scenario(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]

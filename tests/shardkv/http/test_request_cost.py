@@ -134,7 +134,7 @@ def cost_of(
     return Cost(*(counts[name] / (CONNECTIONS * REPEATS) for name in names))
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "headers", "body", "leads", "calls_max"),
     [

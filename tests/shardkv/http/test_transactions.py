@@ -15,6 +15,7 @@ async def ask(http: HttpClient, path: str, **fields: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(named).encode(), JSON)
 
 
+@pytest.mark.slow
 def test_transaction_is_atomic_or_reports_the_failed_check(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http

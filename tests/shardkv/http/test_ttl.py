@@ -37,6 +37,7 @@ def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_each_operation_has_its_own_ttl(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -75,6 +76,7 @@ def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_renewal_reports_missing_keys(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk

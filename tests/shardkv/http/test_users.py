@@ -117,6 +117,7 @@ def test_every_route_requires_its_permission(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, table=TABLE, get_writes=True)
 
 
+@pytest.mark.slow
 def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     """It reveals neither the key's existence, nor its version, nor whether it is a file."""
 
@@ -149,6 +150,7 @@ def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, table=TABLE)
 
 
+@pytest.mark.slow
 def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
     """This lets clients get tokens before authentication is enabled, and lets proxies send their
     own."""
@@ -225,6 +227,7 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
     with_world(tmp_path, scenario, table=TABLE)
 
 
+@pytest.mark.slow
 def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, keeper = world.http, world.fronts[0].logins.authenticator
@@ -276,6 +279,7 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
     with_world(tmp_path, scenario, table=TABLE)
 
 
+@pytest.mark.slow
 def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Path) -> None:
     """Requests for keys that the user may not access are terminated."""
 
@@ -302,6 +306,7 @@ def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Pat
     with_world(tmp_path, scenario, table=OPEN)
 
 
+@pytest.mark.slow
 def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
     """Other users see only the count, and unauthenticated clients see only readiness."""
 

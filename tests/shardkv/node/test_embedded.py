@@ -30,6 +30,7 @@ from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 
 
+@pytest.mark.slow
 def test_writes_persist_after_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -45,6 +46,7 @@ def test_writes_persist_after_reopen(tmp_path: Path) -> None:
         assert kv.put("gone", "y", if_version=0) == 2
 
 
+@pytest.mark.slow
 def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +67,7 @@ def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
     assert asyncio.run(level()) == NEWEST_FORMAT
 
 
+@pytest.mark.slow
 def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     """Leaking two descriptors per store would exhaust the limit after about 500 stores, for example
     in an application's test suite."""
@@ -97,6 +100,7 @@ def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.M
         assert len(list(kv.list("a"))) == 24
 
 
+@pytest.mark.slow
 def test_losing_a_creation_race_raises_store_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +118,7 @@ def test_losing_a_creation_race_raises_store_in_use(
         assert kv.get("a") == b"1"
 
 
+@pytest.mark.slow
 def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -231,6 +236,7 @@ def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
             pickle.dumps(kv)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_neither_uses_nor_locks_the_store(tmp_path: Path) -> None:
     """A forked child has no event loop thread to serve calls, and must not hold the directory
@@ -320,6 +326,7 @@ def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None
         assert kv.get("a") == b"1"
 
 
+@pytest.mark.slow
 def test_creating_a_store_spares_sibling_directory(tmp_path: Path) -> None:
     """`store.new` must not be mistaken for the remains of an earlier attempt to create `store`."""
     with shardkv.open(tmp_path / "store.new") as kv:
@@ -360,6 +367,7 @@ def test_unrelated_directory_is_rejected_and_left_untouched(tmp_path: Path) -> N
     assert [entry.name for entry in tmp_path.iterdir()] == ["letter.txt"]
 
 
+@pytest.mark.slow
 def test_every_open_failure_raises_data_unusable(tmp_path: Path) -> None:
     """`except ShardKVError` must also catch corrupt data and an unrelated file at the store's
     path."""
@@ -391,6 +399,7 @@ def test_shards_out_of_range_are_refused_and_nothing_is_made(tmp_path: Path, sha
     assert not (tmp_path / "store").exists()
 
 
+@pytest.mark.slow
 def test_a_store_may_have_as_many_shards_as_a_cluster(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=SHARDS_MAX) as kv:
         kv.put("a", "1")
@@ -407,6 +416,7 @@ def test_another_number_of_shards_is_refused(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
+@pytest.mark.slow
 def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
     """A kill during creation can leave a directory in which no group has been bootstrapped."""
     path = tmp_path / "store"
@@ -416,6 +426,7 @@ def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
+@pytest.mark.slow
 def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
     """LevelDB would open it without an error."""
     path = tmp_path / "store"
@@ -428,6 +439,7 @@ def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
         shardkv.open(path)
 
 
+@pytest.mark.slow
 def test_copied_store_directory_can_be_opened(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("a", "1")
@@ -437,6 +449,7 @@ def test_copied_store_directory_can_be_opened(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
+@pytest.mark.slow
 def test_many_threads_share_one_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
 
@@ -457,6 +470,7 @@ def test_many_threads_share_one_store(tmp_path: Path) -> None:
         assert own == [f"{thread}-{number}" for number in range(20)]
 
 
+@pytest.mark.slow
 def test_call_on_closed_store_raises_closed(tmp_path: Path) -> None:
     kv = shardkv.open(tmp_path / "store")
     kv.close()
@@ -572,6 +586,7 @@ def test_ctrl_c_while_opening_databases_releases_the_directory(
         kv.put("a", "1")
 
 
+@pytest.mark.slow
 def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=1) as kv:
         kv.put("a", "1")
@@ -580,6 +595,7 @@ def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
         assert len(kv.shards_of(row.key for row in kv.list())) == 2
 
 
+@pytest.mark.slow
 def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
     """Otherwise `shards_of("user/1")` would return the shards of six characters instead of the
     key's."""
@@ -592,6 +608,7 @@ def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
                 asyncio.run(kv._wrapped.shards_of(key))
 
 
+@pytest.mark.slow
 def test_call_racing_with_close_does_not_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -617,6 +634,8 @@ def test_call_racing_with_close_does_not_hang(
         kv.get("a")
 
 
+@pytest.mark.smoke("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("closes", [False, True])
 def test_signal_handler_may_use_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: bool
@@ -649,6 +668,7 @@ def test_signal_handler_may_use_the_store(
     assert received == [None if closes else b"v"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         main = threading.main_thread().ident
@@ -676,6 +696,7 @@ def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
+@pytest.mark.slow
 def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
     async def main() -> list[bytes | None]:
         async with shardkv.aio.open(tmp_path / "store", shards=4) as kv:
@@ -685,6 +706,7 @@ def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
     assert asyncio.run(main()) == [str(n).encode() for n in range(200)]
 
 
+@pytest.mark.slow
 def test_use_from_another_event_loop_raises_clear_error(tmp_path: Path) -> None:
     """A common mistake in servers is to open the store in one `asyncio.run` and use it in the
     next."""

@@ -68,6 +68,7 @@ def test_closing_ends_a_compaction(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_an_in_memory_store_has_nothing_to_free() -> None:
     with shardkv.open(":memory:") as kv:
         assert kv.compact() == 0

@@ -99,6 +99,7 @@ def stalled_fsync() -> Iterator[threading.Event]:
 # Gets
 
 
+@pytest.mark.slow
 def test_every_kind_of_get_stays_on_the_calling_thread(kv: shardkv.Store) -> None:
     view = kv.view("v/")
     view["a"] = [1]
@@ -122,6 +123,7 @@ def test_a_get_in_a_session_updates_the_session(kv: shardkv.Store) -> None:
     assert str(session) != str(kv.session())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", ["batch", "txn"])
 def test_no_step_of_an_atomic_write_shows_a_part_of_it(kv: shardkv.Store, write: str) -> None:
     """A reader looks at both keys before every line that the loop's thread runs."""
@@ -159,6 +161,7 @@ def test_a_write_and_a_compaction_may_run_at_any_step_of_a_get(on_disk: shardkv.
     assert outcomes == {0, 1}
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_write_is_invisible_until_it_is_durable(on_disk: shardkv.Store) -> None:
     with ThreadPoolExecutor(1) as thread, stalled_fsync() as begun:
@@ -170,6 +173,7 @@ def test_a_write_is_invisible_until_it_is_durable(on_disk: shardkv.Store) -> Non
     assert on_disk.get_row("k") == (b"new", put.result())
 
 
+@pytest.mark.slow
 def test_no_get_is_served_until_the_log_is_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +199,8 @@ def test_no_get_is_served_until_the_log_is_replayed(
     assert set(seen) == {None, b"new"}
 
 
+@pytest.mark.smoke("memory-True")
+@pytest.mark.slow
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_get_waits_for_a_prepared_transaction(kv: shardkv.Store, committed: bool) -> None:
     server = reads_of(kv).server
@@ -252,6 +258,7 @@ def test_results_and_errors_are_those_of_the_ordinary_path(kv: shardkv.Store) ->
     assert "file" in kv
 
 
+@pytest.mark.slow
 def test_hot_counts_gets_and_puts_that_had_no_frame(kv: shardkv.Store) -> None:
     for _ in range(10):
         kv.get("read")
@@ -271,6 +278,7 @@ def test_served_keys_are_not_retained(kv: shardkv.Store) -> None:
         assert reads.served == []
 
 
+@pytest.mark.slow
 def test_an_asyncio_get_needs_no_frame_but_yields(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with aio.open(":memory:") as kv:
@@ -332,6 +340,7 @@ def test_a_signal_handler_may_close_the_store_at_any_step_of_a_get(tmp_path: Pat
     assert outcomes == {b"old", (shardkv.Closed, str(shardkv.Closed()))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, RuntimeError])
 def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
     on_disk: shardkv.Store, error: type[BaseException]
@@ -348,6 +357,7 @@ def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
     on_disk.close()  # This would hang if a stack frame in `tracebacks` still counted as a reader.
 
 
+@pytest.mark.slow
 def test_a_signal_that_did_not_wake_the_caller_still_interrupts_it(on_disk: shardkv.Store) -> None:
     """That happens to a signal that arrives after a thread has released the GIL, and before it
     sleeps. `interrupt_main` has the same effect at any time."""
@@ -364,6 +374,7 @@ def test_a_signal_that_did_not_wake_the_caller_still_interrupts_it(on_disk: shar
     assert not finished
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_does_not_read_its_copy_of_the_store(kv: shardkv.Store) -> None:
     assert kv.get("k") == b"old"
@@ -464,6 +475,8 @@ def test_a_write_in_a_session_updates_the_session(kv: shardkv.Store) -> None:
     assert str(session) != str(kv.session())
 
 
+@pytest.mark.smoke("memory-OutcomeUnknown")
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [raft.errors.OutcomeUnknown, raft.errors.Overloaded])
 def test_a_write_whose_first_attempt_fails_is_applied_once(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
@@ -484,6 +497,8 @@ def test_a_write_whose_first_attempt_fails_is_applied_once(
     assert kv.get_row("k") == (b"old+", 2)
 
 
+@pytest.mark.smoke("memory-OutcomeUnknown-OutcomeUnknown")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
@@ -506,6 +521,7 @@ def test_a_timeout_is_definite_only_if_the_first_attempt_failed_definitely(
     assert outcome_of(partial(kv.put, "k", "new", timeout=0.01))[0] is reported
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_write_to_a_stalled_disk_times_out_and_is_applied_once(on_disk: shardkv.Store) -> None:
     with stalled_fsync(), pytest.raises(shardkv.OutcomeUnknown):
@@ -515,6 +531,7 @@ def test_a_write_to_a_stalled_disk_times_out_and_is_applied_once(on_disk: shardk
     assert on_disk.get("k") == b"old+!"
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_write_in_flight_during_close_has_an_unknown_outcome(on_disk: shardkv.Store) -> None:
     with ThreadPoolExecutor(2) as threads, stalled_fsync() as begun:
@@ -526,6 +543,7 @@ def test_a_write_in_flight_during_close_has_an_unknown_outcome(on_disk: shardkv.
     closing.result()
 
 
+@pytest.mark.slow
 def test_an_interrupted_write_is_released_at_once(
     on_disk: shardkv.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,7 @@ def visit(path) -> int:
         return kv.add("visits", 1)
 
 
+@pytest.mark.slow
 def test_placeholders_are_ignored_and_kept(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     files = [tmp_path / name for name in (".gitkeep", ".DS_Store", "lost+found/#12")]
@@ -42,6 +43,7 @@ def test_a_directory_with_any_other_entry_is_left_unchanged(name: str, tmp_path:
     assert set(os.listdir(tmp_path)) == {".gitkeep", name}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [".", "../link"])
 def test_an_empty_directory_is_used_and_not_replaced(path, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "store").mkdir()
@@ -115,6 +117,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch) -> None:
     assert os.listdir() == ["home"]
 
 
+@pytest.mark.slow
 def test_a_store_under_a_literal_tilde_still_opens(tmp_path: Path, monkeypatch, caplog) -> None:
     """Versions before 0.8.0 created it there."""
     monkeypatch.setenv("HOME", str(tmp_path / "home"))

@@ -24,6 +24,7 @@ def run_scenario(tmp_path: Path, scenario: Callable[[TypedService], Awaitable[No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         put = await service.put(kv.PutRequest(key=b"k", value=b"v", session=""), SECONDS)
@@ -60,6 +61,7 @@ def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_lists_come_in_pages(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         keys = [b"key %d" % number for number in range(5)]
@@ -84,6 +86,7 @@ def operation(key: bytes, **write: Any) -> kv.BatchOperation:
     return kv.BatchOperation(key=key, **write)
 
 
+@pytest.mark.slow
 def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         asked = [
@@ -119,6 +122,7 @@ def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         assert (await service.add(kv.AddRequest(key=b"stock", number=3), SECONDS)).number == 3
@@ -160,6 +164,7 @@ def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
     """By default, gRPC rejects messages larger than 4 MiB."""
 
@@ -182,6 +187,7 @@ def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> N
     run_scenario(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_watch_splits_backlog_for_slow_client_across_messages(
     tmp_path: Path,
 ) -> None:
@@ -205,6 +211,7 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
     run_scenario(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     """A client in another language retries like this after DEADLINE_EXCEEDED."""
 

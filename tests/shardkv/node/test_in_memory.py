@@ -18,6 +18,7 @@ def in_an_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_every_feature_works(tmp_path: Path) -> None:
     content = os.urandom(3 * 1024 * 1024)
     with shardkv.open(":memory:", shards=4) as kv:
@@ -45,6 +46,7 @@ def test_every_feature_works(tmp_path: Path) -> None:
         assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_each_store_is_separate_and_starts_empty(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(":memory:") as one, aio.open(Path(":memory:")) as two:
@@ -63,6 +65,7 @@ def test_it_needs_no_working_directory(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
+@pytest.mark.slow
 def test_a_directory_of_that_name_is_still_opened_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

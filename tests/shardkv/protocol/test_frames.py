@@ -187,6 +187,7 @@ def test_the_largest_operation_fits_into_a_frame() -> None:
     assert read.operations == (Proposal(encode(batch), batch),)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_any_bytes_decode_or_raise_bad_frame(body: bytes) -> None:
     for decode in (

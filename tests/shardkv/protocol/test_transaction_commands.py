@@ -133,6 +133,8 @@ def spoiled(value: Any, rng: Random) -> Any:
     return rng.choice([*others, [CHECK], [[1, b"k", 5]], [PART, PART], [[2, [], [WRITE]]]])
 
 
+@pytest.mark.smoke("named")
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
     "fields", [WITHIN, PREPARE, COMMIT, NAMED], ids=["within", "prepare", "commit", "named"]

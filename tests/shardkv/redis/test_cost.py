@@ -45,7 +45,7 @@ async def warm_clients(world: World) -> list[Client]:
     return clients
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(
     ("each_iteration", "expected"),
@@ -73,7 +73,7 @@ def test_connections_share_frames(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
     calls: list[str] = []

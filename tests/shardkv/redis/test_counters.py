@@ -10,7 +10,7 @@ from tests.support.redis_cluster import World, run_with_gateways
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [(), ("SET n 5",), ("INCRBY n 6", "INCR n")])
 @pytest.mark.parametrize("clients", [1, 3])
 def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(

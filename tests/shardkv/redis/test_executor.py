@@ -54,6 +54,7 @@ async def test_watched_key_created_and_deleted_during_a_read_aborts_exec(
         assert await kv.get("h") is None
 
 
+@pytest.mark.slow
 @in_loop
 async def test_failed_command_does_not_abort_the_transaction(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, executor):
@@ -63,6 +64,7 @@ async def test_failed_command_does_not_abort_the_transaction(tmp_path: Path) -> 
         assert await kv.get("b") == b"1"
 
 
+@pytest.mark.slow
 @in_loop
 async def test_concurrent_appends_are_not_lost(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, executor):

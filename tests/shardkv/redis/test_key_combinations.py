@@ -153,6 +153,8 @@ def cases(kind: str) -> Iterator[Case]:
             yield Case(kind, command.replace("?", "{}").format(*keys))
 
 
+@pytest.mark.smoke("string", "geo", "hyperloglog", "stream")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TYPES)
 def test_replies_values_and_ttls_are_the_same_as_in_redis(kind: str) -> None:
     found = {
@@ -185,6 +187,7 @@ def check_on_cluster(chosen: list[Case]) -> None:
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.slow
 def test_writes_to_a_stored_string_leave_the_same_ttl_as_in_redis() -> None:
     check_on_cluster([case for case in cases("string") if case.keys == ["a"]])
 

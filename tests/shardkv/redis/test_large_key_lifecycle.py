@@ -229,7 +229,6 @@ BLOCKING = {
 }
 
 
-@pytest.mark.smoke("True-BZPOPMIN k 2")
 @pytest.mark.parametrize("command", BLOCKING)
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_blocked_clients_get_each_element_of_a_large_key_once(

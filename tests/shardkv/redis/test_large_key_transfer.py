@@ -232,7 +232,6 @@ async def test_an_import_accepts_segments_that_follow_their_head(world: World) -
     assert await members(world.client(), "list", "copy/q") == MEMBERS
 
 
-@pytest.mark.smoke
 @gateway_test
 async def test_a_head_and_its_segments_may_be_imported_separately(world: World) -> None:
     """In version 0.3.0, an export of a collection's key did not include its segments."""

@@ -94,6 +94,7 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_received_commands_are_executed_after_a_disconnect(world: World) -> None:
     gateway, other = world.gateways[0], world.client(1)

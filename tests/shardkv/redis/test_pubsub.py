@@ -52,6 +52,7 @@ async def test_subscribers_receive_only_messages_published_after_subscribing(wor
     assert not (await world.kv.list_page(MESSAGES)).rows, "messages end by themselves"
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
     hears, tells = world.client(), world.client(1)

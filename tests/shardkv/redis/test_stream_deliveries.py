@@ -26,6 +26,7 @@ XAUTOCLAIM s g NAME 0 ID COUNT 2|XAUTOCLAIM s g NAME 0 0 COUNT 1 JUSTID
 XAUTOCLAIM s g NAME 9999999 0|XGROUP CREATECONSUMER s g NAME|XGROUP DELCONSUMER s g NAME"""
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_rereading_a_pending_entry_counts_as_a_delivery(world: World) -> None:
     client = world.client()

@@ -36,6 +36,7 @@ def test_a_subscription_starts_when_it_is_read(
     run_with_gateways(scenario)
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_a_queued_subscription_skips_what_earlier_commands_covered(world: World) -> None:
     client = world.client()

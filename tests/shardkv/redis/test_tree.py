@@ -60,6 +60,7 @@ class Stored:
             yield from self.numbers(decode_segment(self.segments[child.number]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("seed", some(range(20)))
 def test_a_tree_behaves_like_a_sorted_dictionary(kind, seed, monkeypatch):

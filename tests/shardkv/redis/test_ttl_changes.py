@@ -60,7 +60,6 @@ def test_a_list_that_is_being_written_survives_its_old_deadline(extend) -> None:
     run_with_gateways(scenario)
 
 
-@pytest.mark.smoke("other gateway-after_next_read")
 @pytest.mark.parametrize("pause", [after_next_read, before_next_commit])
 @pytest.mark.parametrize("way", ["other gateway", "native expire"])
 def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str, pause) -> None:

@@ -18,6 +18,7 @@ ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
 """The replies that `record.py` recorded from Redis 7.0.15."""
 
 
+@pytest.mark.slow
 def test_replies_match_redis() -> None:
     store = Keys()
     answers = []
@@ -51,6 +52,7 @@ RENAME k k|COPY k k REPLACE|EXPIRE k 100|PERSIST k|DEL k|SET k m
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_replaying_stored_effects_reproduces_the_value(seed: int) -> None:
     """After each transaction, `Keys` asserts that the stored bytes decode to the same value."""

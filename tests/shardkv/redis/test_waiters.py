@@ -47,6 +47,7 @@ async def test_blocking_commands_wake_on_a_write_at_another_gateway(world: World
     assert world.gateways[0].accounts.blocked == 0
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_blocking_command_times_out_and_the_pipeline_continues(world: World) -> None:
     client, time = world.client(), asyncio.get_running_loop().time
@@ -58,6 +59,7 @@ async def test_blocking_command_times_out_and_the_pipeline_continues(world: Worl
     assert [await client.next() for _ in range(4)] == [1, "OK", "QUEUED", [None]]
 
 
+@pytest.mark.slow
 @gateway_test
 async def test_waiters_are_served_in_fifo_order(world: World) -> None:
     clients = [await waiting(world, "BLPOP q 0") for _ in range(30)]

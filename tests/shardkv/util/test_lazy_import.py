@@ -20,6 +20,7 @@ def output_of(program: str, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_importing_the_package_loads_no_client() -> None:
     modules = set(output_of("import shardkv, sys; print(*sys.modules)").split())
 
@@ -32,6 +33,7 @@ def test_importing_the_package_loads_no_client() -> None:
     assert not modules & {"asyncio", "msgpack", "dataclasses", "importlib.resources"}
 
 
+@pytest.mark.slow
 def test_the_list_of_commands_loads_no_client() -> None:
     program = "import sys; from shardkv.cli.main import run; run(['--help']); print(*sys.modules)"
 
@@ -55,6 +57,7 @@ def test_type_checkers_see_the_objects_that_programs_get() -> None:
     assert static == {name: getattr(shardkv, name) for name in static}
 
 
+@pytest.mark.slow
 def test_submodules_are_attributes_after_a_bare_import() -> None:
     program = """
 import pickle, shardkv
@@ -110,5 +113,6 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
+@pytest.mark.slow
 def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork() -> None:
     assert output_of(FORK_DURING_IMPORT) == "0\n"

@@ -99,7 +99,7 @@ def program(seed, kv, *errors):
     return results
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_without_faults_a_program_gets_the_results_of_a_real_store(seed):
     with shardkv.open(":memory:") as kv:

@@ -351,6 +351,7 @@ class TestFixtureOrder:
     def is_function_guarded(self):
         return simulation_hooks.simulator is not None
 
+    @pytest.mark.slow
     @pytest.mark.shardkv_sim(seeds=1)
     def test_only_wider_scopes_come_first(
         self, is_function_guarded, shardkv_sim, is_module_guarded
@@ -390,6 +391,7 @@ def test_a_projects_own_simulator_module_is_named(tmp_path):
     assert "simulator.py hides shardkv's `simulator` package" in output
 
 
+@pytest.mark.slow
 def test_everything_that_is_patched_is_restored():
     def state():
         owners = [time, os, random, socket, threading, asyncio, asyncio.events, aio, sync, datetime]

@@ -43,6 +43,7 @@ few_seeds = pytest.mark.shardkv_sim(seeds=3)
 # Time and randomness
 
 
+@pytest.mark.slow
 @few_seeds
 def test_every_clock_follows_a_sleep(shardkv_sim):
     def clocks(default=time.time, *, keyword=time.monotonic):
@@ -70,6 +71,7 @@ CLOCKS = [
 ]
 
 
+@pytest.mark.slow
 def test_every_function_that_reads_a_clock_is_simulated():
     clocks = [name for name in CLOCKS if name.partition(".")[2] not in NOT_CLOCKS]
     arguments = {"strftime": "'%c'", "gettime": "time.CLOCK_MONOTONIC"}
@@ -99,6 +101,7 @@ async def without_servers(self, loop, plan, bootstrap=Simulation._bootstrap):
     return world
 
 
+@pytest.mark.slow
 @few_seeds
 def test_time_passes_between_two_readings_and_a_sleep_is_never_short(shardkv_sim):
     def measure(kv):
@@ -116,6 +119,7 @@ def test_time_passes_between_two_readings_and_a_sleep_is_never_short(shardkv_sim
 TENANT = ContextVar("tenant")
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
     def blocking(kv):
@@ -132,6 +136,7 @@ def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
     assert TENANT.get() == "ada"
 
 
+@pytest.mark.slow
 @few_seeds
 def test_each_process_has_its_own_copy_of_flasks_g(shardkv_sim):
     def request(name, kv):
@@ -146,6 +151,7 @@ def test_each_process_has_its_own_copy_of_flasks_g(shardkv_sim):
     assert users == [("shop", "ada"), ("shop", "bob")]
 
 
+@pytest.mark.slow
 def test_a_wait_for_an_sqlite_transaction_gets_advice(tmp_path):
     def work(kv):
         with closing(sqlite3.connect(tmp_path / "database", timeout=0)) as database:
@@ -158,6 +164,7 @@ def test_a_wait_for_an_sqlite_transaction_gets_advice(tmp_path):
     assert "inside an SQLite transaction" in str(failure)
 
 
+@pytest.mark.slow
 def test_an_earlier_sqlite_connection_gets_advice():
     with closing(sqlite3.connect(":memory:")) as database:
         outcome = first_failure(lambda sim: sim.run(lambda kv: database.execute("select 1")))
@@ -166,6 +173,7 @@ def test_an_earlier_sqlite_connection_gets_advice():
     assert "check_same_thread=False" in str(outcome.failure)
 
 
+@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=1)
 def test_a_child_process_runs_in_real_time(shardkv_sim):
     def work(kv):
@@ -176,6 +184,7 @@ def test_a_child_process_runs_in_real_time(shardkv_sim):
     assert shardkv_sim.run(work)[0] < 0.001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [freezegun.freeze_time, time_machine.travel])
 def test_other_fake_clocks_are_rejected(frozen):
     failure = first_failure(frozen("2020-01-01")(lambda sim: sim.run(len))).failure
@@ -193,12 +202,14 @@ class Job:
     created: float = field(default_factory=time.time)
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_clock_that_is_a_default_is_simulated(shardkv_sim):
     assert read_default_clock() == pytest.approx((time.time(), time.monotonic()), abs=1e-3)
     assert Job().created == pytest.approx(time.time(), abs=1e-3)
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_worker_can_handle_signals_and_cancel_its_tasks(shardkv_sim):
     async def work(kv):
@@ -220,6 +231,7 @@ def test_a_worker_can_handle_signals_and_cancel_its_tasks(shardkv_sim):
     assert shardkv_sim.kv.put("the server", "still runs")
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_key_expires_while_the_test_sleeps(shardkv_sim):
     assert shardkv_sim.kv.count() == 0
@@ -230,6 +242,7 @@ def test_a_key_expires_while_the_test_sleeps(shardkv_sim):
     assert "key" not in shardkv_sim.kv
 
 
+@pytest.mark.slow
 def test_random_values_depend_only_on_the_seed():
     drawn = []
 
@@ -241,6 +254,7 @@ def test_random_values_depend_only_on_the_seed():
     assert not set(drawn[0]) & set(drawn[1])
 
 
+@pytest.mark.slow
 @few_seeds
 def test_processes_wait_for_events_and_queues_in_simulated_time(shardkv_sim):
     jobs, stop = queue.Queue(), threading.Event()
@@ -271,6 +285,7 @@ def users(shardkv_sim):
     return shardkv.connect().view("user/")
 
 
+@pytest.mark.slow
 @few_seeds
 def test_clients_in_globals_and_fixtures_work_in_every_seed(shardkv_sim, users):
     def register(name, kv):
@@ -288,6 +303,7 @@ def test_clients_in_globals_and_fixtures_work_in_every_seed(shardkv_sim, users):
     assert shardkv_sim.kv.get("b") == b"registered"
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_closed_client_rejects_calls(shardkv_sim):
     with shardkv.connect(timeout=3) as kv:
@@ -317,6 +333,7 @@ def error_in_fixture(users):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @few_seeds
 def test_a_call_from_a_fixture_is_rejected(error_in_fixture):
     assert "every seed starts with an empty store" in error_in_fixture
@@ -437,6 +454,7 @@ def test_cluster_mode_injects_every_cluster_fault():
 # Failures
 
 
+@pytest.mark.slow
 def test_an_error_in_a_background_process_is_not_retried_by_eventually():
     def fail(kv):
         raise AssertionError("in the background")
@@ -448,6 +466,7 @@ def test_an_error_in_a_background_process_is_not_retried_by_eventually():
     assert str(first_failure(test).failure) == "in the background"
 
 
+@pytest.mark.slow
 def test_eventually_reports_only_its_last_attempt():
     outcome = first_failure(lambda sim: sim.eventually(lambda: sim.kv.get("done"), timeout=20))
 
@@ -457,12 +476,14 @@ def test_eventually_reports_only_its_last_attempt():
     assert line.endswith("kv.get('done') -> None")
 
 
+@pytest.mark.slow
 @few_seeds
 def test_run_raises_the_error_of_a_process(shardkv_sim):
     with pytest.raises(ZeroDivisionError):
         shardkv_sim.run(lambda kv: 1 / 0)
 
 
+@pytest.mark.slow
 def test_a_forgotten_task_that_fails_fails_the_test():
     async def fail():
         raise KeyError("forgotten")
@@ -474,6 +495,7 @@ def test_a_forgotten_task_that_fails_fails_the_test():
     assert repr(first_failure(lambda sim: sim.run(work)).failure) == "KeyError('forgotten')"
 
 
+@pytest.mark.slow
 def test_a_process_that_never_returns_is_named_and_stopped():
     def stubborn(kv):
         while True:
@@ -507,7 +529,7 @@ def block_in_callback(kv):
         kv.delete_prefix("k", progress=lambda _: time.sleep(1))
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "message"),
     [
@@ -548,6 +570,7 @@ def test_a_store_that_a_process_left_open_does_not_affect_later_stores(tmp_path)
     assert loop() is None
 
 
+@pytest.mark.slow
 def test_a_real_store_is_rejected(shardkv_store):
     failure = first_failure(lambda sim: sim.run(lambda kv: shardkv_store.put("a", "b"))).failure
 

@@ -19,6 +19,7 @@ def real_handler():
         assert signal.getsignal(signal.SIGTERM) is time_out
 
 
+@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=3)
 def test_each_process_inherits_the_real_handler_and_may_replace_it(shardkv_sim, real_handler):
     def work(kv):
@@ -33,6 +34,7 @@ def test_each_process_inherits_the_real_handler_and_may_replace_it(shardkv_sim, 
     assert shardkv_sim.run(work, work) == [[signal.SIGTERM]] * 2
 
 
+@pytest.mark.slow
 def test_a_fatal_signal_fails_the_test_instead_of_killing_pytest():
     outcome = first_failure(lambda sim: sim.run(lambda _: signal.raise_signal(signal.SIGKILL)))
 

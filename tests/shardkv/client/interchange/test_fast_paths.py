@@ -69,6 +69,7 @@ def read_json(text: str, prefix: bytes = b"") -> object:
     return [*found], found.duplicates, warnings
 
 
+@pytest.mark.slow
 def test_json_records_are_read_as_by_the_general_code(monkeypatch: pytest.MonkeyPatch) -> None:
     values = ['"a"', '""', '"\\ud800"', '"\\u00e9\\n"', "1.50", "-0", "null", "NaN", "[1]", "{}"]
     records = [f'{{"key": {key},\n"value":{value}}}' for key, value in product(values, values)]

@@ -64,6 +64,7 @@ def test_file_round_trips_with_seek_and_partial_reads(kv: shardkv.Store, size: i
     assert [*kv.files.list(name)] == [info]
 
 
+@pytest.mark.slow
 def test_the_same_bytes_have_the_same_etag(kv: shardkv.Store) -> None:
     for name, data in (("e/a", LONG), ("e/b", LONG), ("e/c", LONG[:-1] + bytes([LONG[-1] ^ 1]))):
         with kv.files.open(name, "wb") as f:
@@ -118,6 +119,7 @@ def test_listed_file_head_cannot_be_written_to_another_key(kv: shardkv.Store) ->
     assert "again" not in kv
 
 
+@pytest.mark.slow
 def test_lists_and_watches_show_files_and_not_their_chunks(kv: shardkv.Store) -> None:
     highest = b"\xff" * 200
     kv.put(highest, "a key behind all chunks")
@@ -232,7 +234,7 @@ STEPS = (
 OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("step", STEPS)
 def test_writer_crash_at_any_step_leaks_no_chunks(
@@ -257,6 +259,7 @@ def test_writer_crash_at_any_step_leaks_no_chunks(
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     async def scenario(kv: Clerk) -> None:
@@ -276,6 +279,7 @@ def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
     "how", ["file", *[pytest.param(how, marks=pytest.mark.release) for how in OTHER_WAYS]]
@@ -317,6 +321,7 @@ def test_replaced_file_stays_readable_until_collected(
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_stalled_writer_is_fenced_and_its_chunks_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch
@@ -339,6 +344,7 @@ def test_stalled_writer_is_fenced_and_its_chunks_collected(
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("done", [True, False])
 def test_writer_resolves_commit_after_lost_reply(
@@ -389,6 +395,7 @@ def test_unresolvable_file_commit_raises_outcome_unknown(
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_in_flight_renewal_does_not_expire_committed_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -474,6 +481,7 @@ def test_concurrent_writers_leave_one_complete_file(tmp_path: Path) -> None:
     run_with_client(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_corrupt_or_missing_chunk_raises_file_damaged(tmp_path: Path) -> None:
     async def scenario(kv: Clerk) -> None:
         await put(kv, "f", LONG)
@@ -529,6 +537,7 @@ def test_upload_window_grows_only_if_throughput_improves() -> None:
     assert max(rooms) >= 10, "the window grows if chunks are written in parallel"
 
 
+@pytest.mark.slow
 def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def away(*_: object) -> None:
         raise Unavailable("no leader")

@@ -203,6 +203,8 @@ def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:
     run(main(), seed=1)
 
 
+@pytest.mark.smoke("7")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_keys_stay_exclusive_when_waiters_are_cancelled(seed: int) -> None:
     async def main() -> None:

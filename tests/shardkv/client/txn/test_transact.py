@@ -22,6 +22,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
         yield store
 
 
+@pytest.mark.slow
 def test_transact_reads_its_own_writes_and_commits_all(kv: shardkv.Store) -> None:
     kv.put("own a", "95")
 
@@ -219,6 +220,7 @@ def test_snapshot_larger_than_one_reply_is_complete(kv: shardkv.Store) -> None:
     assert {len(row.value or b"") for row in kv.snapshot(keys).values()} == {1_000_000}
 
 
+@pytest.mark.slow
 def test_transact_and_snapshot_work_with_asyncio(tmp_path: Path) -> None:
     async def move(t: Any) -> int:
         left, right = await asyncio.gather(t["a"], t.get("b", b"0"))

@@ -75,6 +75,8 @@ def test_a_view_behaves_like_a_dict(kv: Store, view: View[Any], prefix: str) -> 
     assert kv.get_many(neighbors) == {key: text.encode() for key, text in neighbors.items()}
 
 
+@pytest.mark.smoke("msgpack")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "values"),
     [

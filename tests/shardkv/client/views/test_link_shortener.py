@@ -23,6 +23,7 @@ def create(site: FlaskClient, name: str, url: str = URL) -> int:
     return site.post("/links", data={"name": name, "url": url}).status_code
 
 
+@pytest.mark.slow
 def test_links_are_created_visited_listed_and_deleted(site: FlaskClient) -> None:
     assert [create(site, name) for name in "abca"] == [201, 201, 201, 409]
 
@@ -37,6 +38,7 @@ def test_links_are_created_visited_listed_and_deleted(site: FlaskClient) -> None
     assert site.get("/go/c").status_code == 404
 
 
+@pytest.mark.slow
 def test_bad_requests_are_rejected_and_count_toward_the_rate_limit(site: FlaskClient) -> None:
     assert site.get("/go/" + "x" * 5000).status_code == 414
     assert create(site, "a", "javascript:alert(1)") == 400

@@ -92,6 +92,8 @@ def test_user_change_is_refused_with_old_node_or_no_operator() -> None:
     run(main())
 
 
+@pytest.mark.smoke("the operator is out")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("says", "lagging"),
     [

@@ -69,6 +69,7 @@ def obstacle(series: Written, kept: list[Written], current: Written, cutoff: int
     return "" if successors else "no successor"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_clock_right", [True, False])
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_a_series_is_pruned_only_if_an_intact_one_replaces_it(seed, is_clock_right) -> None:

@@ -217,6 +217,7 @@ def test_the_parts_of_an_upload_have_one_size(target: RemoteTarget, step: int) -
     assert list(target._files.uploads.values()) == [[bytes(PART)] * 2 * step]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["bucket"], indirect=True)
 @pytest.mark.parametrize("is_noted", [False, True])
 def test_extract_fetches_segments_once_and_concurrently(

@@ -146,6 +146,7 @@ def test_a_restore_warns_before_versions_outgrow_javascript() -> None:
     assert "2^53" in lines[0] and f"{ROOT}.restore-*" in lines[0]
 
 
+@pytest.mark.slow
 def test_the_command_starts_above_a_given_version_and_remembers_it(
     tmp_path: Path, monkeypatch, capsys
 ) -> None:

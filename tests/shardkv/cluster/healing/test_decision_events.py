@@ -1,5 +1,7 @@
 """Tests for the events that describe the healer's steps."""
 
+import pytest
+
 from shardkv.cluster.healing.decision_events import FORGET_SECONDS, DecisionEvents
 from shardkv.cluster.healing.step_types import AbortChange, HealingStep, MoveShards, describe
 from shardkv.diagnosis.events import EventLog
@@ -56,6 +58,7 @@ def test_retries_are_summarized_even_if_the_figures_in_the_reason_change() -> No
     ]
 
 
+@pytest.mark.slow
 def test_a_day_of_starting_and_canceling_a_change_leaves_few_events() -> None:
     """Each attempt cancels another replica ID, since IDs are never reused."""
     healer = Healer()

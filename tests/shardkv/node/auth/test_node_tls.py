@@ -15,6 +15,7 @@ from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
 
+@pytest.mark.slow
 def test_certificate_reload_ignores_half_rotated_key_pair(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -63,11 +64,14 @@ def copy(source: TlsFiles, target: TlsFiles, *, ca: bool = False) -> None:
             Path(str(other)).chmod(0o600)
 
 
+@pytest.mark.smoke("-1-the local certificate has expired")
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "flaw"), [(1, ""), (-1, "the local certificate has expired")])
 def test_own_expired_certificate_is_detected(days: int, flaw: str, tmp_path: Path) -> None:
     assert Authority(tmp_path).sign("n1", ("n1",), days=days).flaw() == flaw
 
 
+@pytest.mark.slow
 def test_own_certificate_from_untrusted_ca_is_detected(tmp_path: Path) -> None:
     mine = Authority(tmp_path / "a").sign("n1", ("n1",))
     other = Authority(tmp_path / "b", "other")
@@ -145,6 +149,7 @@ def met(
     return client.session
 
 
+@pytest.mark.slow
 def test_key_is_reloaded_after_its_permissions_are_fixed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -166,6 +171,7 @@ def test_key_is_reloaded_after_its_permissions_are_fixed(
     assert watched.current() != first
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 1 days")])
 def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Path) -> None:
     """Established connections outlive the certificate, so the failure shows only when nodes
@@ -178,6 +184,7 @@ def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Pa
     assert node.warnings(time.time() - 30 * 86_400) == ()
 
 
+@pytest.mark.slow
 def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> None:
     """An exception here would fail the node's probes. During a rotation, the new CA may be in place
     while the certificate is still from the old one."""

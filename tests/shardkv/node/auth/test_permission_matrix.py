@@ -704,6 +704,8 @@ def telling_selections(one, request):
     ]
 
 
+@pytest.mark.smoke("http-several", "grpc-several", "native-several", "native-reads-all")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("endpoint", "name"),
     [
@@ -723,6 +725,7 @@ def test_every_request_is_allowed_exactly_within_the_users_prefixes(endpoint, na
     run_matrix(tmp_path, ENDPOINTS[endpoint], [name], lambda _, request: request.selections)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_abandoned", [False, True])
 def test_forged_collection_head_cannot_delete_another_users_segments(is_abandoned, tmp_path):
     """A range delete follows heads, and over HTTP and gRPC it does so with the node's access."""
