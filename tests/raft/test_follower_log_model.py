@@ -159,3 +159,12 @@ def test_follower_ignores_the_leaders_log_until_its_snapshot_is_durable() -> Non
 
     follower.on_persisted(5, 2)
     assert follower.applied == 5
+
+
+def test_snapshot_below_the_commit_index_is_stale_even_if_it_is_not_yet_applied() -> None:
+    follower = follower_with(entries("1 1 1"))
+    follower.step(Heartbeat(1, 2, TERM, commit=2), NOW)
+
+    replies = deliver(follower, InstallSnapshot(1, 2, TERM, snapshot(1, 1, THREE)))
+
+    assert replies[-1] == AppendReply(2, 1, TERM, match=2)

@@ -15,7 +15,7 @@ from raft.core.membership import (
 )
 from raft.core.messages import Heartbeat, TimeoutNow
 from raft.core.raft import Raft
-from raft.errors import MembershipBusy, MembershipRefused
+from raft.errors import MembershipBusy, MembershipRefused, TransferRefused
 from raft.types import Role
 from tests.support.builders import ack, beat_reply, effects, member, membership
 from tests.support.raft_roles import (
@@ -270,3 +270,12 @@ def test_removed_leader_steps_down_with_the_acknowledgment_that_commits_its_remo
     assert acknowledge(leader, 3, now=now) == []
     assert acknowledge(leader, 2, now=now) == [TimeoutNow(1, 2, 1)]
     assert leader.role is Role.FOLLOWER
+
+
+def test_outgoing_voter_cannot_be_the_successor() -> None:
+    leader = new_leader()
+    leader.change_members(remove=[2])
+
+    assert leader.best_successor() == 3
+    with pytest.raises(TransferRefused):
+        leader.transfer_leadership(2)

@@ -7,11 +7,18 @@ from math import inf
 import pytest
 
 from raft.core.config import Mode
-from raft.core.messages import AppendEntries, AppendReply, Heartbeat, RequestVote, VoteReply
+from raft.core.messages import (
+    AppendEntries,
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    RequestVote,
+    VoteReply,
+)
 from raft.core.quorum import VoterConfig, VoteResult
 from raft.core.raft import TERM_JUMP_MAX
 from raft.types import NO_REPLICA, ZERO, HardState, Role
-from tests.support.builders import NOW, campaign, core, effects, id_of, membership
+from tests.support.builders import NOW, campaign, core, effects, entries, id_of, membership
 from tests.support.raft_roles import (
     ELECTED,
     EXACT,
@@ -154,3 +161,21 @@ def test_replica_campaigns_if_it_is_a_voter_or_its_removal_is_uncommitted() -> N
         expected = is_voter or (was_voter and not commit)
         assert (replica.deadline < inf) == expected, (was_voter, is_voter, commit)
         assert bool(tick(replica, ELECTED)) == expected, (was_voter, is_voter, commit)
+
+
+def test_entries_that_are_still_being_saved_count_for_votes_but_not_as_durable() -> None:
+    voter = new_replica(2)
+    voter.step(AppendEntries(1, 2, 1, ZERO, entries("1")), NOW)
+    voter.ready()
+
+    voter.step(Heartbeat(1, 2, 1), NOW)
+    voter.step(RequestVote(3, 2, 2, ZERO, transfer=True), NOW)
+
+    assert voter.ready().messages == (HeartbeatReply(2, 1, 1, last=0), VoteReply(2, 3, 2, False))
+
+
+def test_outgoing_voter_campaigns_and_keeps_asking_both_voter_sets() -> None:
+    replica = new_replica(voters=membership(3, 4, outgoing=[1, 2, 3]))
+    campaign(replica)
+
+    assert tick(replica, replica.deadline) == [RequestVote(1, to, 1, ZERO) for to in (2, 3, 4)]
