@@ -8,8 +8,19 @@ import pytest
 from raft.core.messages import AppendEntries, AppendReply, Heartbeat
 from raft.core.progress import InflightAppend, Progress, ProgressState
 from raft.core.raft import Raft
-from tests.support.builders import ack, beat_reply, effects, id_of, sent_messages
-from tests.support.raft_roles import ELECTED, EXACT, acknowledge, deliver, new_leader, of_type, tick
+from raft.core.replication import Replication
+from tests.support.builders import ack, beat_reply, effects, id_of, membership, sent_messages
+from tests.support.raft_roles import (
+    ELECTED,
+    EXACT,
+    acknowledge,
+    deliver,
+    lose_data,
+    new_leader,
+    new_state,
+    of_type,
+    tick,
+)
 
 
 def pipelining() -> Progress:
@@ -257,3 +268,51 @@ def test_data_loss_is_inferred_only_from_a_round_after_the_acknowledgment() -> N
 
         assert leader.lost_replicas == ((2,) if (token, last) == (2, 0) else ()), (token, last)
         assert leader.progress[2].acked_round == max(1, token)
+
+
+def test_heartbeats_never_commit_an_entry_that_only_a_minority_has() -> None:
+    leader = new_leader(voters=membership(1, 2, 3, 4, 5))
+    leader.propose(b"committed")
+    acknowledge(leader, 2, 3, 4)
+    leader.propose(b"uncommitted")
+    acknowledge(leader, 2)
+    commits = {2: 2, 3: 2, 4: 2, 5: 1}
+
+    for token in (1, 2):
+        now = leader.deadline
+        assert tick(leader, now) == [Heartbeat(1, to, 1, commits[to], token) for to in commits]
+        for follower in (2, 3):
+            deliver(leader, beat_reply(follower, leader, token, 3), now)
+
+
+def test_membership_change_keeps_what_the_leader_knows_about_its_followers() -> None:
+    leader = new_leader()
+    lose_data(leader, 3)
+
+    leader.change_members(add=[("n4", "n4:1")])
+
+    assert (leader.progress[2].match, leader.lost_replicas) == (1, (3,))
+    acknowledge(leader, 3)
+    assert leader.commit == 1
+
+
+def test_recording_an_acknowledgment_does_not_by_itself_end_a_snapshot() -> None:
+    progress = pipelining()
+    progress.become_snapshot()
+
+    progress.maybe_update(6)
+
+    assert progress.state is ProgressState.SNAPSHOT
+
+
+def test_replication_reports_each_advance_once_and_counts_untracked_voters_as_behind() -> None:
+    state = new_state()
+    replication = Replication(state)
+    progress = replication.followers[2] = pipelining()
+    progress.become_snapshot()
+    assert replication.match(3) == replication.acked_round(3) == 0
+
+    assert not replication.handle_append_reply(progress, AppendReply(2, 1, 1, match=2))
+
+    assert [replication.maybe_commit(), replication.maybe_commit()] == [True, False]
+    assert state.commit == 2

@@ -172,6 +172,30 @@ def test_no_earlier_save_makes_a_reset_log_durable(index: int, durable: int) -> 
     assert log.durable == index
 
 
+def test_entries_appended_after_a_truncation_have_their_own_term() -> None:
+    held = entries("1 2 2 3")
+    for kept in range(1, 4):
+        for term in range(held[kept - 1].term, 5):
+            log, new = log_of("1 2 2 3"), entries(f"{term} {term} {term}", after=kept)
+
+            log.truncate(kept + 1)
+            log.append(new)
+
+            assert all(log.matches(entry.id) for entry in held[:kept] + new), (kept, term)
+
+
+def test_taking_no_entries_starts_no_save_that_could_claim_a_later_report() -> None:
+    log = log_of("1")
+    assert log.take_unsaved() == ()
+    log.truncate(1)
+    log.append(entries("1"))
+    log.take_unsaved()
+
+    log.on_persisted(1, 1)
+
+    assert log.durable == 1
+
+
 def test_report_of_an_unknown_save_completes_no_other_save() -> None:
     log = log_of("")
     log.append(entries("1 1"))
@@ -226,8 +250,9 @@ def test_cache_asks_only_the_logs_that_it_needs_and_forgets_emptied_ones() -> No
 
 def test_unregistered_log_is_not_evicted_until_it_is_charged_again() -> None:
     cache = EntryCache(100)
-    stopped, returning = CacheUser(cache, 10), CacheUser(cache, 0)
+    stopped = CacheUser(cache, 10)
     cache.unregister(stopped)
+    returning = CacheUser(cache, 0)
     cache.unregister(returning)
 
     returning.grow(101)

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 from itertools import product
-from random import Random
 
 import pytest
 
+from raft.core.config import Mode
 from raft.core.log import entry_bytes
 from raft.core.messages import (
     AppendReply,
@@ -19,7 +19,7 @@ from raft.core.ready import EMPTY_READY, ReadState, Ready
 from raft.core.state import State
 from raft.errors import Overloaded
 from raft.types import HardState, SnapshotMeta
-from tests.support.builders import NOW, ack, effects, entries, entry, log_of, membership, snapshot
+from tests.support.builders import NOW, ack, effects, entries, entry, membership, snapshot
 from tests.support.raft_roles import (
     BEAT,
     ELECTED,
@@ -27,18 +27,14 @@ from tests.support.raft_roles import (
     INSTANT,
     LeaseClock,
     deliver,
+    membership_entry,
     new_follower,
     new_leader,
     new_replica,
+    new_state,
     of_type,
     tick,
 )
-
-
-def new_state(**limits: int) -> State:
-    """Return the state of replica 1, with six durable entries that are not yet committed."""
-    config, log = replace(EXACT, **limits), log_of("1 1 1 1 1 1")
-    return State(config, id=1, log=log, hard_state=HardState(1), applied=0, rng=Random(0))
 
 
 def emitted(state: State) -> list[int]:
@@ -217,3 +213,24 @@ def test_stopped_core_releases_its_cached_entries() -> None:
     replica.release_cache()
 
     assert replica.log.cached_bytes == 0
+
+
+def test_voter_sets_are_rebuilt_only_when_the_membership_changes() -> None:
+    state = new_state()
+    before = state.voter_config
+    state.log.append([entry(7, 1)])
+    assert state.voter_config is before
+
+    state.log.append([membership_entry(8, 1, membership(1, 2))])
+
+    assert state.voter_config.voters == (1, 2)
+
+
+def test_ignored_report_still_tells_the_follower_the_time_of_its_next_read() -> None:
+    follower = new_follower(config=replace(EXACT, mode=Mode.LAB))
+    follower.report_leader_down(NOW + 1)
+    follower.read_index(b"read")
+
+    sent = deliver(follower, Heartbeat(1, 2, 1), NOW + 1)
+
+    assert of_type(ReadRequest, sent) == [ReadRequest(2, 1, 1, b"read")]

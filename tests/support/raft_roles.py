@@ -3,7 +3,7 @@
 Tests can therefore act at the very instant of a deadline, and `INSTANT` before or after it.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
@@ -13,6 +13,7 @@ from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.leases import LeaseOptions
 from raft.core.messages import AnyMessage, Heartbeat
 from raft.core.raft import Raft
+from raft.core.state import State
 from raft.types import Entry, EntryKind, HardState, Membership
 from tests.support.builders import (
     NOW,
@@ -44,6 +45,12 @@ class LeaseClock:
 
     def __call__(self) -> float:
         return self.time
+
+
+def new_state(**limits: int) -> State:
+    """Return the state of replica 1, with six durable entries that are not yet committed."""
+    config, log = replace(EXACT, **limits), log_of("1 1 1 1 1 1")
+    return State(config, id=1, log=log, hard_state=HardState(1), applied=0, rng=Random(0))
 
 
 def new_replica(
