@@ -1,0 +1,121 @@
+"""After a loss, every affected shard skips the versions and session IDs that may be in use."""
+
+from dataclasses import replace
+
+import pytest
+
+from shardctrler.machine import SESSIONS_SKIPPED
+from shardkv.group.statemachine.epochs import CONFIG_SPAN
+from shardkv.group.statemachine.phases import Phase
+from shardkv.protocol import commands as c
+from shardkv.types import Code
+from tests.support.recovered_machines import config_with_new_uuid, config_without_group
+from tests.support.shard_states import apply_all, freeze, new_group, sole_owner
+from tests.support.stores import S0, S1, S2, S3, A, B, C, History, configure, put
+
+
+def abandon(config, *, arriving):
+    return c.AbandonTransfer(configure(config).config, arriving)
+
+
+def phases(group):
+    return [record.phase for record in group.machine.status.records]
+
+
+def next_ids(group, shard):
+    """Return the next session ID and the next version of a shard."""
+    session = group.open(shard)
+    return session, *group.apply(put(session, 1, b"k", b"v", shard=shard)).details
+
+
+def test_a_recovery_starts_an_epoch_in_every_served_or_parked_shard():
+    history = History()
+    group = new_group(history.then(B, A, A, A))
+    parked = history.then(B, A, 0, A)
+    recovered = config_with_new_uuid(parked)
+    returned = replace(recovered, number=4, shards=(B, A, A, A))
+
+    apply_all(group, *map(configure, (parked, recovered, returned)))
+
+    assert group.copy(S0) == {}
+    for shard in (S1, S2, S3):
+        assert next_ids(group, shard) == (SESSIONS_SKIPPED + 1, 3 * CONFIG_SPAN + 1)
+
+
+def test_leaving_and_rejoining_starts_no_epoch():
+    group, history = sole_owner()
+
+    apply_all(group, configure(history.then(0, 0, 0, 0)), configure(history.then(A, A, A, A)))
+
+    assert next_ids(group, S1) == (2, 1)
+
+
+def test_shards_that_stay_start_an_epoch_only_if_the_lost_group_may_have_served_them():
+    group, history = sole_owner()
+    apply_all(group, configure(history.then(A, B, B, B)))
+    freeze(group, S2)
+    freeze(group, S3)
+    config = config_without_group(history.configs[-1], B, s1=A, s2=A, s3=A)
+
+    apply_all(group, abandon(config, arriving=False), configure(config))
+
+    skipped = (SESSIONS_SKIPPED + 2, 3 * CONFIG_SPAN + 1)
+    assert [next_ids(group, shard) for shard in range(4)] == [(2, 1), (2, 1), skipped, skipped]
+
+
+@pytest.mark.parametrize("arriving", [False, True])
+def test_abandoning_settles_only_the_transfers_with_that_group_in_that_direction(arriving):
+    history = History()
+    group = new_group(history.then(C, A, B, A))
+    apply_all(group, configure(history.then(A, C, A, B)))
+    config = config_without_group(history.configs[-1], B, s3=A)
+    expected = phases(group)
+    expected[S2 if arriving else S3] = Phase.SERVING
+
+    apply_all(group, abandon(config, arriving=arriving))
+
+    assert phases(group) == expected
+
+
+def test_only_a_later_configuration_of_the_same_cluster_abandons_a_transfer():
+    group, history = sole_owner()
+    apply_all(group, configure(history.then(B, A, A, A)))
+    config = config_without_group(history.configs[-1], B)
+    before = dict(group.rows.map)
+
+    for other, code in (
+        (replace(config, number=1), Code.OK),
+        (replace(config, number=2), Code.OK),
+        (replace(config, shards=config.shards[:3], previous=config.previous[:3]), Code.BAD_COMMAND),
+    ):
+        assert group.apply(abandon(other, arriving=False)).code is code
+        assert group.rows.map == before
+
+
+def test_a_configuration_initializes_only_the_lost_shards_that_it_creates():
+    """Shard 0 is new but not lost. Shard 1 was lost, and group B has already restarted it."""
+    history = History()
+    group = new_group(history.then(0, B, C, C))
+    config = replace(history.then(A, A, A, A), previous=(0, B, 0, 0), lost=(S1, S2, S3))
+
+    apply_all(group, configure(replace(config, departed={B: config.departed[B]}, abandoned=(C,))))
+
+    assert next_ids(group, S0) == (1, 1)
+    assert group.copy(S1) == {}
+    for shard in (S2, S3):
+        assert next_ids(group, shard) == (2 * CONFIG_SPAN + 1, 2 * CONFIG_SPAN + 1)
+
+
+def test_an_earlier_recovery_does_not_lower_the_epoch_of_a_shard():
+    history = History()
+    group = new_group(history.then(A, B, B, B))
+    apply_all(group, configure(history.then(A, A, A, A)))
+    recovered = config_with_new_uuid(history.configs[-1])
+    abandoning = config_without_group(recovered, B)
+
+    apply_all(group, abandon(abandoning, arriving=True), configure(recovered))
+    assert [group.machine.serves(shard) for shard in range(4)] == [True, False, False, False]
+    apply_all(group, configure(abandoning))
+
+    for shard in (S1, S2, S3):
+        assert next_ids(group, shard)[1] == 4 * CONFIG_SPAN + 1
