@@ -21,7 +21,9 @@ from tests.support.shard_states import (
     freeze,
     group_with_shard,
     new_group,
+    puts,
     sole_owner,
+    timed,
 )
 from tests.support.stores import (
     S0,
@@ -32,7 +34,9 @@ from tests.support.stores import (
     B,
     Group,
     History,
+    append,
     configure,
+    delete,
     in_memory_state,
     put,
 )
@@ -45,7 +49,30 @@ def test_the_smallest_and_largest_shard_counts_are_accepted(nshards):
     assert len(StoreMachine(A, nshards).status.records) == nshards
 
 
+def test_a_configured_group_rejects_another_shard_count():
+    group, _ = sole_owner()
+    other = History(3)
+
+    for _ in range(3):
+        assert group.apply(configure(other.then(A, A, A))).code is Code.BAD_COMMAND
+
+
 # Migration steps
+
+
+def test_a_later_chunk_replaces_staged_keys_and_sessions_that_were_already_read():
+    source, destination = group_with_shard("moving"), group_with_shard("arriving")
+    command = append(2, 1, b"log", b"once")
+    assert destination.machine.is_fresh(destination.rows, command)
+    first, _ = source.entry(command, delete(2, 2, b"c"))
+    freeze(source)
+    chunk, end, _ = source.pulled(S0, 2, c.ROWS_DONE)
+
+    destination.machine.apply(destination.index, chunk, destination.rows)
+    apply_all(destination, c.Install(S0, 2, chunk.transfer_id, end))
+
+    assert destination.apply(command) == first
+    assert destination.copy(S0) == source.copy(S0)
 
 
 @pytest.mark.parametrize("state", ["moving", "frozen", "arriving"])
@@ -199,6 +226,17 @@ def test_a_clock_is_announced_only_when_its_shard_starts_being_served():
     group.restart()
 
     assert list(group.machine.clocks_loaded) == [S2]
+
+
+def test_recent_lock_claims_are_remembered_only_while_the_shard_stays_served():
+    claim = b"{jobs}/lock/1"
+    write = timed(c.Commit(S0, 1, 1, 1, (c.Participant(S0, (), puts(claim, ttl_ms=5000)),)))
+    for owners, remembered in (([B], [claim]), ([0, A], [])):
+        group, history = sole_owner()
+
+        apply_all(group, write, *(configure(history.then(owner, A, A, A)) for owner in owners))
+
+        assert list(group.machine.ttl_table(S0).claims) == remembered, owners
 
 
 # Garbage

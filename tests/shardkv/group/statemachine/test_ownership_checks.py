@@ -4,6 +4,7 @@ import pytest
 
 from shardkv.protocol import commands as c
 from shardkv.types import ABSENT, LOCKED, Answer, Code
+from tests.support.recovered_machines import NEW
 from tests.support.shard_states import (
     COMMITTED,
     NEXT_SEQ,
@@ -11,6 +12,7 @@ from tests.support.shard_states import (
     PREPARED,
     RECOVERED,
     SERVED,
+    apply_all,
     group_with_shard,
     puts,
     timed,
@@ -115,7 +117,8 @@ def test_the_leader_finds_background_work_only_in_served_shards(state):
         assert list(machine.prepared_parts()) == [(S0, PREPARED, 1)] * is_served
         assert list(machine.commit_records()) == [(COMMITTED, (S3,))] * is_served
         assert (machine.ttl_table(S0) is not None) == is_served
-        assert (S0 in dict(machine.untracked_prefixes([b"other/"]))) == is_served
+        untracked = dict(machine.untracked_prefixes([b"h/", b"other/"]))
+        assert untracked.get(S0) == ([b"other/"] if is_served else None)
 
 
 @pytest.mark.parametrize("state", [*SERVED, *NOT_SERVED, RECOVERED])
@@ -141,3 +144,25 @@ def test_a_group_without_a_configuration_names_no_owner():
     machine = Group(A).machine
 
     assert machine.with_owner_hint(machine.check_ownership(S0), S0) == (Code.WRONG_GROUP, (0,))
+
+
+def test_a_group_without_a_configuration_rejects_writes():
+    assert Group(A).apply(COMMANDS[0]) == Answer(Code.WRONG_GROUP, (0,))
+
+
+def test_a_recovered_group_closes_the_fast_paths_of_all_its_shards():
+    group = group_with_shard(RECOVERED)
+
+    for shard in range(4):
+        assert group.get(b"k", shard) == rejection(RECOVERED)
+        assert not group.machine.can_fast_admit(shard)
+
+
+def test_a_recovered_group_does_not_serve_a_shard_that_a_restarted_transfer_installs():
+    group = group_with_shard("arriving")
+    group.machine.set_uuid(NEW)
+
+    apply_all(group, c.Chunk(S0, 2, 99, b"", c.ROWS_DONE, ()), c.Install(S0, 2, 99, 0))
+
+    assert group.get(b"k") == Answer(Code.WRONG_GROUP, (2,))
+    assert not group.machine.can_fast_admit(S0)

@@ -9,7 +9,7 @@ from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol import commands as c
 from shardkv.types import Code
-from tests.support.recovered_machines import config_with_new_uuid, config_without_group
+from tests.support.recovered_machines import OLD, config_with_new_uuid, config_without_group
 from tests.support.shard_states import apply_all, freeze, new_group, sole_owner
 from tests.support.stores import S0, S1, S2, S3, A, B, C, History, configure, put
 
@@ -117,5 +117,41 @@ def test_an_earlier_recovery_does_not_lower_the_epoch_of_a_shard():
     assert [group.machine.serves(shard) for shard in range(4)] == [True, False, False, False]
     apply_all(group, configure(abandoning))
 
+    assert not group.machine.clocks_loaded, "none of the shards has a clock"
     for shard in (S1, S2, S3):
         assert next_ids(group, shard)[1] == 4 * CONFIG_SPAN + 1
+
+
+def test_a_hinted_write_from_before_a_recovery_cannot_recreate_an_untracked_key():
+    """The lost entries may have created and deleted the key."""
+    group, history = sole_owner()
+    apply_all(group, configure(config_with_new_uuid(history.configs[-1])))
+
+    answer = group.apply(c.HintedWrite(S0, 1, 1, 1, b"k", b"v", c.NO_BASE, c.NO_STAMP))
+
+    assert answer == (Code.VERSION_MISMATCH, (0, 2 * CONFIG_SPAN))
+
+
+def test_a_kept_shard_rejects_an_abandoning_configuration_that_does_not_keep_it():
+    """Another group would create an empty copy beside the one that has the data."""
+    group, history = sole_owner()
+    moving = history.then(B, A, A, A)
+    keeping, losing = config_without_group(moving, B, s0=A), config_without_group(moving, B)
+    apply_all(group, configure(moving), abandon(keeping, arriving=False))
+
+    assert group.apply(configure(losing)).code is Code.BAD_COMMAND
+    apply_all(group, configure(keeping))
+
+
+@pytest.mark.parametrize("uuid", [None, OLD], ids=["without a UUID", "with a UUID"])
+def test_an_unlisted_group_serves_its_kept_shards_only_if_it_has_no_uuid(uuid):
+    group, history = sole_owner()
+    if uuid:
+        group.machine.set_uuid(uuid)
+    leaving, unlisted = history.then(B, B, B, B), history.then(B, B, B, B)
+    last = config_without_group(unlisted, B)
+    last = replace(last, previous=(A,) * 4, lost=(), departed=leaving.departed)
+
+    apply_all(group, configure(leaving), abandon(last, arriving=False), configure(unlisted))
+
+    assert group.machine.serves(S1) == (uuid is None)

@@ -2,9 +2,11 @@
 
 from itertools import product
 
+import pytest
+
 from shardkv.group.statemachine import transitions
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
-from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.phases import Event, IllegalTransition, Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.group.statemachine.transitions import TRANSFER_MISMATCH
 from shardkv.limits import RESTARTS_MAX
@@ -135,3 +137,10 @@ def test_a_configuration_changes_only_the_records_of_reassigned_shards():
     ):
         after = transitions.assign(record, A, owner, previous, LATER, INDEX)
         assert after == expected, (record, previous, owner)
+
+
+def test_reassigning_a_migrating_shard_stops_the_replica():
+    for record in (STAGING, MOVING, FROZEN):
+        with pytest.raises(IllegalTransition) as raised:
+            transitions.assign(record, A, C, A, LATER, INDEX)
+        assert (raised.value.phase, raised.value.event) == (record.phase, Event.REASSIGNED)

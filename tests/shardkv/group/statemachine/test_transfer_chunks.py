@@ -112,7 +112,8 @@ def test_the_index_of_latest_changes_is_cleared_only_above_its_budget():
             source.write(key)
         return [key for key in keys if source.log.is_superseded(key, 0)]
 
-    assert indexed_after(*keys[:3] * 4) == keys[:3], "a rewritten row uses no further memory"
+    assert indexed_after(*keys[:2] * 4) == keys[:2], "a rewritten row uses no further memory"
+    assert indexed_after(keys[2]) == keys[:3]
     assert indexed_after(keys[3]) == [keys[3]]
     assert indexed_after(*keys[4:]) == keys[3:], "the whole budget is available again"
     assert indexed_after(b"k" * 300) == [], "a long key counts with its length"
