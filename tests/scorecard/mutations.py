@@ -1,8 +1,9 @@
 """Generates the small mutations that `mistakes.py` tries.
 
-They imitate common mistakes: an off-by-one error, a wrong comparison, an omitted condition or line,
-a branch that is never taken, or a loop that ends after its first iteration. Only the bodies of
-functions are mutated, without their assertions, log messages and the arguments of their exceptions.
+They imitate common mistakes: an off-by-one error, a wrong comparison or flag, an omitted condition
+or line, a branch that is never or always taken, or a loop that ends after its first iteration. Only
+the bodies of functions are mutated, without their assertions, log messages and the arguments of
+their exceptions.
 """
 
 import ast
@@ -73,7 +74,8 @@ def mutants(path: Path) -> Iterator[Mutant]:
     seen: Counter[str] = Counter()
     for function, definition in _functions(module):
         nodes = [definition, *(node for top in definition.body for node in _walk(top))]
-        changes = [change for node in nodes for change in (*_edits(node), *_omissions(node))]
+        kinds = (_edits, _omissions, _dropped_guards, _wrong_constants)
+        changes = [change for node in nodes for kind in kinds for change in kind(node)]
         for change in sorted(changes, key=lambda change: change.line):
             name = f"{function}: {change.text}"
             seen[name] += 1
@@ -139,6 +141,26 @@ def _edits(node: ast.AST) -> Iterator[Change]:
         case ast.While(body=body) | ast.For(body=body) | ast.AsyncFor(body=body):
             text = f"one iteration of {_summarize(node)}"
             yield Change(node, "body", [*body, _at(node, ast.Break())], body[0].lineno, text)
+
+
+def _dropped_guards(node: ast.AST) -> Iterator[Change]:
+    """Always take a branch, unless that only skips later statements, which are omitted anyway."""
+    exits = ast.Return | ast.Raise | ast.Continue | ast.Break
+    if isinstance(node, ast.If) and not node.orelse and not isinstance(node.body[-1], exits):
+        always = ast.BoolOp(ast.Or(), [node.test, ast.Constant(True)])  # The test may assign.
+        yield Change(node, "test", always, node.lineno, f"ignore if {_summarize(node.test)}")
+
+
+def _wrong_constants(node: ast.AST) -> Iterator[Change]:
+    """Swap True with False and 0 with 1, except where nearly every call would then fail."""
+    if isinstance(node, ast.Subscript | ast.While):
+        return
+    for child in ast.iter_child_nodes(node):
+        match child:
+            case ast.Constant(int(value)) if value in (0, 1):
+                other = type(value)(not value)
+                text = f"{other} for {value} in {_summarize(node)}"
+                yield Change(child, "value", other, child.lineno, text)
 
 
 def _rewrite(node: ast.expr, field: str, value: object) -> Change:

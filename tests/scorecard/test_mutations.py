@@ -44,6 +44,8 @@ def test_each_mutant_makes_the_one_mistake_that_its_name_states(tmp_path):
         "clamp: one iteration of for value in values": [1],
         "clamp: value > 0 -> True": [1, -1, 0, 3],
         "clamp: value > 0 -> value >= 0": [1, 0, 3],
+        "clamp: 1 for 0 in value > 0": [3],
+        "clamp: ignore if value > 0 and value != 2": [1, -1, 0, 2, 3],
         "clamp: value != 2 -> True": [1, 2, 3],
         "clamp: value != 2 -> value == 2": [2],
         "clamp: omit clamped.append(min(value, LIMIT))": [],
