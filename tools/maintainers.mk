@@ -8,7 +8,7 @@ WEB_SECONDS_MAX ?= 600
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \
 	coverage traces scorecard scorecard-check config http-docs constraints lint-workflows web ci-web proto ci-fast \
-	ci-fast-again dist gate-tests release-status signals drills lint-platforms ci-install ci-macos
+	ci-fast-again dist gate-tests release-status signals drills lint-platforms ci-install ci-macos test-paused
 
 # The `*-again` targets make the retry that CI makes by itself (tests/support/strict.py). They fail without
 # running a test unless every failure of the last run was a timeout in a test of real processes.
@@ -77,6 +77,16 @@ ci-programs: $(VENV)/.programs  ## run Celery, RQ, BullMQ and Django Channels on
 
 ci-programs-again: $(VENV)/.programs  ## like `test-again`, after `ci-programs`
 	$(PROGRAM_TESTS) $(RETRY) $(PYTEST_ARGS)
+
+# With the default pauses, a test takes five times as long, so its time limit is five times the usual one.
+PAUSE ?= 0.4
+PERIOD ?= 0.5
+TIERS ?= quick or gate or not (release or real)
+SKIP_SIMULATIONS ?= -p tests.support.skip_simulations
+test-paused: $(DEV_STAMP)  ## find flaky tests by pausing pytest; options: PAUSE=0.4 PERIOD=0.5 TIERS=quick PYTEST_ARGS=tests/labrpc
+	STRICT_TESTS= $(BIN)/python -m tools.run_paused --pause $(PAUSE) --period $(PERIOD) -- \
+		$(BIN)/python -m pytest -q -rfE --hypothesis-profile=ci --timeout 600 -n $(JOBS) --dist loadfile \
+		$(SKIP_SIMULATIONS) -m '($(TIERS)) and not timing' $(PYTEST_ARGS)
 
 ROBUSTNESS_SEEDS ?= 1..600
 robustness: $(DEV_STAMP)  ## run all features together against the model; options: ROBUSTNESS_SEEDS=1..600 JOBS=2
