@@ -64,6 +64,7 @@ def test_bodies_of_all_sizes_pass_flow_control(tmp_path: Path, has_tls: bool) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["idle", "waiting"])
+@pytest.mark.timing
 def test_the_connection_answers_keepalive_pings(
     monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:

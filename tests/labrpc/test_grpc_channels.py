@@ -140,8 +140,7 @@ def test_restarted_peer_receives_frames_within_two_seconds(go: Run) -> None:
                 channel.send(b"first")
                 await until(lambda: got)
             await until(lambda: not channel.connected)
-            down = loop.time()
-            await until(lambda: loop.time() > down + 1.5)  # the back-off grows
+            await asyncio.sleep(1.5)  # the back-off grows
 
             async with server(address=peer.address) as back:
                 back.listen(got.append)

@@ -79,6 +79,7 @@ async def fails_with(me: GrpcTransport, to: Address, timeout: float) -> type[Rpc
     return None
 
 
+@pytest.mark.timing
 def test_sigstop_times_out_calls_and_drops_frames_until_sigcont() -> None:
     async def scenario() -> None:
         bound = 1024 * 1024

@@ -261,6 +261,7 @@ def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path,
         assert run_program("backup", "verify", str(tmp_path / "b")).status == 0
 
 
+@pytest.mark.timing
 def test_killed_backup_leaves_a_partial_directory_that_the_next_removes(
     cluster: Cluster, tmp_path: Path
 ) -> None:

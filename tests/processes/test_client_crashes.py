@@ -126,6 +126,7 @@ class Programs:
 
 
 @pytest.mark.real
+@pytest.mark.timing
 def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> None:
     """A paused client resumes after its lock has passed to another."""
     rng = Random(5)

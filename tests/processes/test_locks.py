@@ -39,6 +39,7 @@ def test_increments_under_a_lock_are_not_lost(cluster: Cluster) -> None:
     assert cluster.cli("get", "count").out == b"2"
 
 
+@pytest.mark.timing
 def test_paused_script_cannot_write_after_losing_its_lock(cluster: Cluster) -> None:
     """The lock has passed to the next holder, which has already written."""
     cluster.cli("put", "late", "before")
@@ -174,6 +175,7 @@ exec timeout 600 sleep 607
     ids=lambda end: "lost" if end is None else end.name,
 )
 @needs_linux("/proc")
+@pytest.mark.timing
 def test_all_descendants_exit_before_the_next_holder_runs(
     cluster: Cluster, end: signal.Signals | None
 ) -> None:

@@ -148,6 +148,7 @@ def test_idle_streams_stay_open(deployment: Deployment) -> None:
 
 
 @pytest.mark.parametrize("version", ["current", "0.6.0"])
+@pytest.mark.timing
 def test_streams_to_a_vanished_node_are_replaced(deployment: Deployment, version: str) -> None:
     old = deployment.directory / "old"
     program = PROGRAM if version == "current" else version_of(RELEASES[version], old)

@@ -66,6 +66,7 @@ def test_get_returns_written_value_at_each_consistency_level(cluster: Cluster) -
 def test_stale_read_exits_3_when_no_replica_is_fresh_enough(cluster: Cluster) -> None:
     """With the other two nodes stopped, the remaining replica reports how stale it is."""
     assert cluster.cli("put", "greeting", "hello").status == 0
+    cluster.wait_until_healthy()  # A stale read may miss a write that its replica has not applied.
     names = sorted(cluster.nodes)
     last = names[-1]
     for name in names[:-1]:

@@ -57,5 +57,5 @@ async def embedded_store(shards: int = 4) -> AsyncIterator[Embedded]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(embedded, "_create_host", recording)
-        async with aio.open(":memory:", shards=shards) as kv:
+        async with aio.open(":memory:", shards=shards, timeout=100) as kv:
             yield Embedded(kv, hosts[0])

@@ -24,6 +24,8 @@ CLUSTER = bytes(range(16))
 LOOPBACK = Address("127.0.0.1:0")
 SOON = 5.0
 """The timeout for expected events. Only a failing test waits this long."""
+UNTIL_SECONDS = 25.0
+"""The timeout of `until`. It is longer, because it counts the stalls that a `SteadyLoop` skips."""
 
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -53,11 +55,11 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Yield to the loop until the condition holds, and fail after `SOON` seconds."""
-    patience = PollingTimeout(SOON)
+    """Yield to the loop until the condition holds, and fail after `UNTIL_SECONDS`."""
+    patience = PollingTimeout(UNTIL_SECONDS)
     while not condition():  # real sockets set no event
         if patience.has_expired():
-            raise TimeoutError(f"not within {SOON:g} s")
+            raise TimeoutError(f"not within {UNTIL_SECONDS:g} s")
         await asyncio.sleep(0.001)
 
 

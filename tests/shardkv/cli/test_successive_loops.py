@@ -16,9 +16,12 @@ import os, sys
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 
 import asyncio, grpc.aio
+from labrpc.grpc import options
 from labrpc.grpc.transport import GrpcTransport
 from shardkv.cli.request import run
 
+# This is also the connect timeout, which must outlast a stall.
+options.CLIENT = tuple((dict(options.CLIENT) | {{"grpc.min_reconnect_backoff_ms": 20_000}}).items())
 channels = []
 
 async def main():

@@ -89,6 +89,7 @@ async def silence() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timing  # The measured speed of the link decides which thread sends a large value.
 def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> None:
     kv, large = world.kv, bytes(VALUE_BYTES_MAX)
     assert hand_offs(lambda: kv.put("large", large)) == 1, "the first one measures the link"

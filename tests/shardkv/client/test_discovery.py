@@ -4,7 +4,6 @@ import asyncio
 import math
 import socket
 import struct
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -292,11 +291,9 @@ def test_unresponsive_node_does_not_extend_discovery_timeout() -> None:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        begun = time.monotonic()
         with pytest.raises(Unavailable) as refused:
-            run_steadily(find_cluster([address, DEAD], timeout=0.5))
+            run_steadily(asyncio.wait_for(find_cluster([address, DEAD], timeout=0.5), 5))
 
-    assert time.monotonic() - begun < 5
     assert address in str(refused.value)
     assert DEAD in str(refused.value)
 

@@ -130,12 +130,16 @@ def test_no_step_of_an_atomic_write_shows_a_part_of_it(kv: shardkv.Store, write:
     keys = [b"{a}1", b"{a}2"] if write == "batch" else [b"{a}1", b"{b}2"]
     assert len(set(kv.shards_of(keys))) == (1 if write == "batch" else 2)
     kv.put_many(dict.fromkeys(keys, "old"))
-    read, seen = reads_of(kv).read, []
-    tracer = line_tracer(lambda: seen.append([(row := read(key)) and row.value for key in keys]))
+    reads, seen = reads_of(kv), []
     puts = [shardkv.Put(key, "new") for key in keys]
 
-    call_on_loop(kv, partial(sys.settrace, tracer))
-    kv.batch(puts) if write == "batch" else kv.txn([], puts)
+    def look() -> None:
+        seen.append([(row := reads.read(key)) and row.value for key in keys])
+        reads.served.clear()  # Sampling these gets would run more lines, and so cause more gets.
+
+    call_on_loop(kv, partial(sys.settrace, line_tracer(look)))
+    # Tracing makes the write take seconds on a busy machine.
+    kv.batch(puts, timeout=100) if write == "batch" else kv.txn([], puts, timeout=100)
     acknowledged = [kv.get(key) for key in keys]
     call_on_loop(kv, partial(sys.settrace, None))
 

@@ -248,6 +248,7 @@ def write_to_all(running: ThreadedNode) -> dict[str, str]:
         return {name: future.result() for name, future in started.items()}
 
 
+@pytest.mark.timing  # A gRPC error must arrive in the short margin before the call's deadline.
 def test_tuned_node_uses_its_settings_and_enforces_its_write_quorum(tmp_path: Path) -> None:
     own = addresses("localhost")
     seeds = (own["client"].replace("localhost", "127.0.0.1"),)

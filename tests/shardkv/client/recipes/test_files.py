@@ -30,6 +30,7 @@ from shardkv.node import file_gc
 from shardkv.node.embedded import open_store
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, record_key
+from tests.support.steady_loop import run_steadily
 
 SIZES = (0, 1, 16 * 1024, 16 * 1024 + 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 17)
 LONG = random.Random(1).randbytes(2 * CHUNK_BYTES + 99)
@@ -209,7 +210,7 @@ def run_with_client(tmp_path: Path, scenario: Callable[[Clerk], Awaitable[None]]
         async with open_store(tmp_path / "store") as kv:
             await scenario(kv)
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 async def put(kv: Clerk, key: str, data: bytes) -> None:
