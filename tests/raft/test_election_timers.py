@@ -10,7 +10,7 @@ from raft.core.config import Mode
 from raft.core.election_timeout import REDRAW_SECONDS, SharedElectionTimeout
 from raft.core.failover import TURNS_PER_HEARTBEAT, Failover
 from raft.core.messages import AppendReply, Heartbeat, RequestVote, TimeoutNow, VoteReply
-from raft.core.raft import Raft
+from raft.core.raft import TERM_JUMP_MAX, Raft
 from raft.core.state import BACKOFF_FACTOR_MAX
 from raft.types import NO_REPLICA, ZERO, Member, Membership, Role
 from tests.support.builders import NOW, elect, id_of, members, membership
@@ -218,3 +218,18 @@ def test_follower_that_grants_a_pre_vote_postpones_its_own_turn() -> None:
 
     assert replies == [VoteReply(2, 3, 2, True, pre=True)]
     assert follower.deadline == pytest.approx(NOW + TURN)
+
+
+def test_removed_voter_waits_between_pre_votes_even_if_the_leader_is_the_only_voter() -> None:
+    failover = Failover(EXACT, membership(1), 2, 1, NOW)
+
+    assert failover.next_attempt(NOW) == pytest.approx(NOW + TURN)
+
+
+def test_heartbeat_with_an_implausible_term_does_not_postpone_the_election() -> None:
+    replica = new_replica(2)
+    deadline = replica.deadline
+
+    assert deliver(replica, Heartbeat(1, 2, TERM_JUMP_MAX + 1), NOW + 1) == []
+
+    assert (replica.leader, replica.deadline) == (NO_REPLICA, deadline)

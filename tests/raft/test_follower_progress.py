@@ -316,3 +316,18 @@ def test_replication_reports_each_advance_once_and_counts_untracked_voters_as_be
 
     assert [replication.maybe_commit(), replication.maybe_commit()] == [True, False]
     assert state.commit == 2
+
+
+def test_follower_that_was_sent_nothing_has_nothing_in_flight() -> None:
+    progress = Progress(2, 1, 0.0)
+    assert progress.inflight_bytes == 0
+
+    progress.become_replicate()
+
+    assert expected_rejections(progress) == []
+
+
+def test_rejection_is_not_reported_as_an_advance() -> None:
+    rejection = AppendReply(2, 1, 1, rejected=4, hint=id_of(2, 1))
+
+    assert not Replication(new_state()).handle_append_reply(pipelining(), rejection)

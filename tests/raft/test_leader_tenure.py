@@ -6,7 +6,7 @@ import pytest
 
 from raft.core.disk_wait import HALF_LIFE_SECONDS, SAMPLES_MAX, FollowerDiskWait, LeaderDiskWait
 from raft.core.leader import SLOW_DISK_ELECTIONS, STALLED_DISK_ELECTIONS, next_heartbeat_time
-from raft.core.messages import Heartbeat, TimeoutNow
+from raft.core.messages import Heartbeat, TimeoutNow, VoteReply
 from raft.core.raft import Raft
 from raft.errors import NotLeader
 from raft.types import NO_REPLICA, Role
@@ -17,10 +17,12 @@ from tests.support.raft_roles import (
     INSTANT,
     TIMEOUT_MAX,
     acknowledge,
+    deliver,
     hear_from,
     lose_data,
     new_follower,
     new_leader,
+    new_replica,
     of_type,
     tick,
 )
@@ -207,3 +209,18 @@ def test_longest_wait_of_the_followers_is_capped_and_then_decays() -> None:
 
     assert [wait.measure(0, 1, now) for now in (10.0, 13.0, 30.0)] == [0, 3, 8]
     assert [wait.measure(1, 1, 30 + n * HALF_LIFE_SECONDS) for n in (1, 2)] == [4, 2]
+
+
+def test_leader_whose_first_save_stalls_stays_if_the_followers_alone_are_no_quorum() -> None:
+    leader = new_replica()
+    tick(leader, ELECTED)
+    deliver(leader, VoteReply(2, 1, 1, True, pre=True), ELECTED)
+    leader.step(VoteReply(2, 1, 1, True), ELECTED)
+    leader.ready()
+    leader.step(ack(2, leader, 1), ELECTED)
+
+    run_until(leader, STALLED + BEAT)
+
+    assert leader.log.durable == 0
+    assert (leader.role, leader.transfer_target) == (Role.LEADER, NO_REPLICA)
+    assert leader.slow_disk_at < ELECTED

@@ -191,3 +191,22 @@ def test_replica_without_leases_ignores_lease_messages() -> None:
         for replica, source in ((new_leader(), 2), (new_follower(), 1)):
             assert deliver(replica, kind(source, replica.id, 1, STAMP), ELECTED) == []
             assert replica.leased_read_index() == 0
+
+
+def test_grant_with_the_smallest_stamp_counts() -> None:
+    lease, time = ReadLease(1, LeaseClock()), 1 / STAMPS_PER_SECOND
+    assert lease.next_request(time) == 1
+
+    lease.record_grant(2, 1, THREE)
+
+    assert lease.is_held(time)
+
+
+def test_tick_before_the_deadline_does_not_reschedule_a_deferred_message() -> None:
+    follower = held_follower(LeaseClock())
+    deliver(follower, TimeoutNow(1, 2, 1))
+    deadline = follower.deadline
+
+    assert tick(follower, deadline - INSTANT) == []
+
+    assert follower.deadline == deadline

@@ -258,3 +258,21 @@ def test_unregistered_log_is_not_evicted_until_it_is_charged_again() -> None:
     returning.grow(101)
 
     assert (stopped.requests, returning.requests, cache.used) == ([], [26], 75)
+
+
+def test_new_log_has_counted_no_reads() -> None:
+    log = log_of("1")
+
+    assert (log.reads, log.disk_reads) == (0, 0)
+
+
+def test_save_of_the_first_entry_does_not_make_the_snapshot_that_replaced_it_durable() -> None:
+    log = log_of("")
+    log.append(entries("1"))
+    log.take_unsaved()
+    log.reset(snapshot(1, 2, membership(1)))
+    log.begin_reset_save()
+
+    log.on_persisted(1, 1)
+
+    assert log.durable == 0

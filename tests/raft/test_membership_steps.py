@@ -279,3 +279,13 @@ def test_outgoing_voter_cannot_be_the_successor() -> None:
     assert leader.best_successor() == 3
     with pytest.raises(TransferRefused):
         leader.transfer_leadership(2)
+
+
+def test_duplicate_acknowledgment_does_not_promote_a_learner() -> None:
+    leader = new_leader(voters=membership(1, 2, 3, learners=[4]))
+    leader.change_members()
+    acknowledge(leader, 2)
+
+    deliver(leader, ack(4, leader, 1), ELECTED)
+
+    assert not is_joint(leader)

@@ -8,6 +8,7 @@ import pytest
 from raft.core.config import Mode
 from raft.core.log import entry_bytes
 from raft.core.messages import (
+    AppendEntries,
     AppendReply,
     Heartbeat,
     ReadReply,
@@ -234,3 +235,15 @@ def test_ignored_report_still_tells_the_follower_the_time_of_its_next_read() -> 
     sent = deliver(follower, Heartbeat(1, 2, 1), NOW + 1)
 
     assert of_type(ReadRequest, sent) == [ReadRequest(2, 1, 1, b"read")]
+
+
+def test_ready_without_a_snapshot_starts_no_save_that_could_claim_a_report() -> None:
+    follower = new_replica(2)
+    start = follower.log.start.last
+    for message in (AppendEntries(1, 2, 1, start, entries("1"), 0), Heartbeat(1, 2, 1)):
+        follower.step(message, NOW)
+        assert follower.ready().snapshot is None
+
+        follower.on_persisted(*start)
+
+        assert follower.log.durable == 0

@@ -11,7 +11,7 @@ from raft.core.messages import (
 from raft.core.raft import Raft
 from raft.core.ready import ReadState
 from tests.support.builders import ack, beat_reply, core, elect, membership
-from tests.support.raft_roles import ELECTED, LeaseClock, deliver, new_leader, of_type
+from tests.support.raft_roles import ELECTED, LeaseClock, deliver, new_leader, of_type, tick
 
 COMMIT = 3
 
@@ -105,3 +105,13 @@ def test_reads_during_a_joint_change_also_need_the_outgoing_voters() -> None:
     for voter, index in ((2, 0), (5, 1)):
         deliver(leader, LeaseGrant(voter, 1, 1, requests[0].stamp), ELECTED)
         assert leader.leased_read_index() == index
+
+
+def test_heartbeat_carries_no_result_until_the_piggybacked_read_is_confirmed() -> None:
+    leader = new_leader()
+
+    for token, result in enumerate([(b"", 0), (b"read", 1)]):
+        leader.step(HeartbeatReply(2, 1, 1, token, 1, read_context=b"read"), ELECTED)
+        heartbeat = tick(leader, leader.deadline)[0]
+
+        assert (heartbeat.read_context, heartbeat.read_index) == result
