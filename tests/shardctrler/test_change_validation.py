@@ -96,3 +96,14 @@ def test_a_repeated_membership_update_succeeds_without_a_change():
     assert controller.ask(update) == ok(1)
 
     assert controller.machine.view == before
+
+
+def test_a_recovered_group_accepts_a_membership_update_from_its_first_log_entry():
+    controller, new = Controller(), group(9)
+    controller.ask(Join((group(1, version=5),)))
+    controller.ask(Recover(1, group(1).uuid, new.uuid, new.members[0]))
+    assert controller.machine.view.directory.groups[1] == (new.uuid, 0, new.members[:1])
+
+    controller.ask(UpdateMembers(1, 1, new.members))
+
+    assert controller.machine.view.members(1) == new.members

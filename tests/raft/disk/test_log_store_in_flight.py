@@ -218,3 +218,54 @@ def test_crash_while_a_group_is_recreated_leaves_the_old_replica_or_the_new_one(
         await recreating
 
     run(main())
+
+
+def test_recreation_keeps_waiting_for_its_vote_when_the_save_of_another_group_fails() -> None:
+    async def main() -> None:
+        storage, error = SteppedStorage(), OSError("input/output error")
+        store = await one_group(storage, "1")
+        await store.create_replica(record(2), meta(0, 0))
+        storage.log_writes.pause()
+        other = store.save(G2, vote(1), [])
+        store.save(G1, vote(5, 1), [])
+        new = record(1, replica=2)._replace(uuid=GroupUuid(b"n" * 16))
+        membership = TWO_VOTERS._replace(voters=TWO_VOTERS.voters[1:])
+        recreating = asyncio.ensure_future(store.recreate_group(new, membership))
+        await settle()
+
+        await storage.log_writes.fail_next(error)
+
+        assert other.exception() is error
+        assert (recreating.done(), store.record(G1)) == (False, record())
+
+    run(main())
+
+
+def test_canceled_save_that_fails_raises_nothing_in_the_event_loop() -> None:
+    async def main() -> None:
+        storage = SteppedStorage()
+        store = await one_group(storage, "1")
+        storage.log_writes.pause()
+        store.save(G1, None, entries(2, "1")).cancel()
+
+        await storage.log_writes.fail_next(OSError("input/output error"))
+
+        assert not asyncio.get_running_loop().failures
+
+    run(main())
+
+
+def test_close_returns_as_soon_as_the_last_save_is_durable() -> None:
+    async def main() -> None:
+        storage = SteppedStorage()
+        store = await one_group(storage, "1")
+        storage.log_writes.pause()
+        store.save(G1, None, entries(2, "1"))
+        closing = asyncio.ensure_future(store.close())
+        await settle()
+
+        await storage.log_writes.complete_next()
+
+        assert closing.done()
+
+    run(main())

@@ -218,3 +218,14 @@ def test_terms_at_both_ends_of_the_log_need_no_disk_read() -> None:
         assert storage.disk.gets == before
 
     run(main())
+
+
+def test_read_of_the_whole_log_needs_no_point_reads() -> None:
+    async def main() -> None:
+        storage, store, _ = await initial_state()
+        before = storage.disk.gets
+
+        assert [each.index for each in store.read(G1, 3, 7, 10_000)] == [3, 4, 5, 6]
+        assert storage.disk.gets == before
+
+    run(main())

@@ -233,3 +233,14 @@ def test_unverified_log_accepts_entries_only_after_a_reset() -> None:
         assert loaded(store) == entries(6, "1")
 
     run(main())
+
+
+def test_creation_promises_its_own_write() -> None:
+    async def main() -> None:
+        storage = SteppedStorage()
+
+        await storage.create()
+
+        assert storage.promise().write_number == 1
+
+    run(main())

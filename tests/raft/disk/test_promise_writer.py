@@ -169,3 +169,17 @@ def test_abandoned_promise_is_not_revived_by_a_late_log_sync() -> None:
         assert (storage.promise_writes.started, done.done()) == (0, False)
 
     run(main())
+
+
+def test_votes_of_one_loop_iteration_share_one_promise() -> None:
+    async def main() -> None:
+        storage = SteppedStorage()
+        writer = new_writer(storage)
+
+        for gid in (1, 2, 3):
+            writer.record_vote(gid, 1, vote(1))
+        await settle()
+
+        assert (len(storage.promise().promises), storage.promise_writes.started) == (3, 1)
+
+    run(main())
