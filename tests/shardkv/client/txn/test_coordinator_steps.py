@@ -379,3 +379,12 @@ def test_a_transaction_queues_for_its_keys_unless_a_write_would_outdate_its_chec
         keys = Transaction((*CHECKS[:2], Check(kind, b"0b", operand))).coordinator.queue_keys
 
         assert set(keys) == ({*KEYS, b"0b"} if queues else set()), (kind, operand)
+
+
+def test_a_participant_without_a_reply_never_counts_as_prepared():
+    transaction = Transaction()
+
+    with pytest.raises(ValueError, match="shorter"):
+        transaction.run({PrepareAll: [[ok(10)]]})
+
+    assert transaction.all(Decide) == []

@@ -156,6 +156,17 @@ async def test_a_keepalive_restarts_the_timeout_of_its_transaction_in_every_shar
 
 
 @in_virtual_time
+async def test_a_prepare_of_an_unknown_transaction_takes_no_memory():
+    """A follower never scans, so nothing would remove the entry."""
+    async with leading() as leader:
+        leader.set_leadership(False)
+
+        leader.filter.on_prepare(TransactionId(S2, 1, SEQ))
+
+        assert not leader.resolver._active
+
+
+@in_virtual_time
 async def test_a_commit_record_is_deleted_after_every_participant_has_finished():
     async with leading() as leader:
         ids = [leader.begin(key, shards=(S2, S3), home=S0) for key in (b"a", b"b")]

@@ -112,6 +112,17 @@ def test_a_reply_estimates_the_size_of_its_own_shard():
     run_with_host(scenario)
 
 
+def test_a_reply_reports_no_size_if_the_storage_cannot_estimate_it():
+    async def scenario(host):
+        host.reader = MemoryRows(host.reader.map)
+
+        reply = await host.source.pull(PullRequest(A, S1, 2))
+
+        assert (reply.code, reply.shard_bytes) == (Code.OK, 0)
+
+    run_with_host(scenario)
+
+
 def test_the_driver_is_woken_only_above_the_limit_of_change_rows(monkeypatch):
     async def scenario(host):
         apply_all(host.group, OpenSession(S1))
@@ -192,6 +203,15 @@ def test_only_consecutive_stalled_rounds_throttle_the_writers():
 
         stalls = "".join(" " if name == "progress" else "x" for name in names)
         assert progress.throttle_level == stalls.count("x" * ROUNDS_UNTIL_SLOWER), names
+
+
+def test_one_row_per_round_is_progress_if_nothing_is_written():
+    progress = TransferProgress()
+
+    for counter in range(STALLED_ROUNDS_MAX + 1):
+        progress.record_round(counter, 10_000)
+
+    assert (progress.throttle_level, progress.has_failed) == (0, False)
 
 
 @pytest.mark.parametrize(("backlog", "rounds_left"), [(500, STALLED_ROUNDS_MAX), (501, 1)])

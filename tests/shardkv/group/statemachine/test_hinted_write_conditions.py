@@ -93,6 +93,16 @@ def test_a_writer_with_an_outdated_base_replaces_only_its_own_earlier_write():
         assert (code, shard.value(key)) == expected, case
 
 
+def test_a_hinted_delete_leaves_no_row_for_its_key():
+    """Only the tombstone table, which has a fixed size, remembers the delete."""
+    shard = Shard()
+    shard.hinted(TRACKED, b"v", None, STAMP)
+
+    assert shard.hinted(TRACKED, None, None, c.WriteStamp(7, 6)).code is Code.OK
+
+    assert [key for key in shard.group.copy(S0) if key.endswith(TRACKED)] == []
+
+
 def test_only_a_successful_plain_delete_of_a_tracked_key_reports_its_horizon():
     shard, command = Shard(), delete(1, 1, TRACKED)
 

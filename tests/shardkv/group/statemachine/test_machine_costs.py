@@ -10,7 +10,7 @@ from shardkv.group.statemachine.store_machine import LAZY_DIGEST_BYTES_MAX
 from shardkv.limits import GARBAGE_BYTES_MAX
 from shardkv.protocol import commands as c
 from tests.support.memory_rows import MemoryRows
-from tests.support.shard_states import apply_all, freeze, group_with_shard, sole_owner
+from tests.support.shard_states import PREPARED, apply_all, freeze, group_with_shard, sole_owner
 from tests.support.stores import S0, S1, A, B, append, configure, delete, ok, put
 
 
@@ -39,6 +39,26 @@ def test_no_migration_step_scans_rows_at_the_source():
     apply_all(group, c.Drop(S0, 2))
 
     assert group.rows.seeks == 0
+
+
+@pytest.mark.patches  # Compiled code does not call the methods of a subclass of `list`.
+def test_a_step_within_a_transfer_does_not_visit_every_shard():
+    class ScanCountingList(list):
+        scans = 0
+
+        def __iter__(self):
+            self.scans += 1
+            return super().__iter__()
+
+    group = group_with_shard("moving")
+    machine = group.machine
+    machine.shards = ScanCountingList(machine.shards)
+    step = c.Freeze(S0, 2, machine.record(S0).transfer_id)
+
+    machine.apply(group.index + 1, step, group.rows)
+
+    assert not machine.serves(S0)
+    assert machine.shards.scans == 0
 
 
 def test_creating_a_shard_leaves_no_garbage_to_search():
@@ -77,6 +97,17 @@ def test_deleting_an_equal_version_does_not_rewrite_the_highest_versions():
 
     assert held.data_prefix + b"b" in written
     assert held.versions_key not in written
+
+
+def test_a_prepared_delete_of_an_absent_key_writes_neither_the_key_nor_the_highest_versions():
+    group, _ = sole_owner()
+    held, overlay = group.machine.shards[S0], Overlay(group.rows)
+    prepare = c.Prepare(S0, 1, 1, 1, PREPARED, 1, (), (c.BatchWrite(c.Op.DELETE, b"k"),))
+
+    assert group.machine.apply(group.index + 1, prepare, overlay) == ok(0)
+    assert group.machine.apply(group.index + 2, c.Finish(S0, PREPARED, True), overlay) == ok()
+
+    assert not {held.data_prefix + b"k", held.versions_key} & dict(overlay.writes()).keys()
 
 
 @pytest.mark.parametrize("size", [LAZY_DIGEST_BYTES_MAX, LAZY_DIGEST_BYTES_MAX + 1])

@@ -2,6 +2,8 @@
 
 from itertools import product
 
+import pytest
+
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES
 from shardkv.protocol import commands as c
 from shardkv.protocol.redis_segments import NODE, homes_prefix, segment_key
@@ -27,6 +29,13 @@ def test_spans_hold_the_keys_with_the_prefix_after_each_shards_cursor():
             assert first <= lo <= hi <= end, (prefix, cursors)
             keys = [key[DATA_KEY_BYTES:] for key, _ in group.rows.range(lo, hi)]
             assert keys == listed(KEYS, prefix, cursor), (prefix, cursors)
+
+
+def test_a_shard_without_a_cursor_is_not_silently_left_out():
+    group, _ = sole_owner()
+
+    with pytest.raises(ValueError, match="shorter"):
+        group.machine.spans([S1, S2], [None], b"")
 
 
 def test_a_listing_finds_the_first_locked_key_of_all_its_spans():

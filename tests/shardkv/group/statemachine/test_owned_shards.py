@@ -49,6 +49,14 @@ def test_the_smallest_and_largest_shard_counts_are_accepted(nshards):
     assert len(StoreMachine(A, nshards).status.records) == nshards
 
 
+def test_a_new_machine_reports_no_writes_and_no_recovery():
+    machine = StoreMachine(A, 4)
+
+    assert (machine.client_writes, machine.parts_prepared) == (0, 0)
+    assert machine.is_named
+    assert machine.epoch(S0) == 1
+
+
 def test_a_configured_group_rejects_another_shard_count():
     group, _ = sole_owner()
     other = History(3)
@@ -204,6 +212,14 @@ def test_a_snapshot_replaces_all_state_whatever_the_replica_held_before():
         assert state_after(old, new) == state_after(new), (old, new)
 
 
+def test_a_shard_caches_no_versions_outside_the_serving_phases():
+    groups = map(group_with_shard, ("arriving", "frozen", "dropped", "parked"))
+
+    for group in (Group(A), *groups):
+        held = group.machine.shards[S0]
+        assert (held.highest, held.highest_deleted, held.epoch_start) == (0, 0, 0), held.record
+
+
 def test_outgoing_shards_share_the_memory_budget_also_after_a_restart():
     group, history = sole_owner()
     apply_all(group, configure(history.then(A, B, B, B)))
@@ -263,3 +279,9 @@ def test_garbage_is_returned_in_full_batches_and_never_scanned_twice(limit):
         for start in range(0, len(keys) + size, size):
             deletes = group.machine.find_garbage(group.rows, size if limit == "rows" else 100)
             assert deletes == [(key, None) for key in keys[start : start + size]], (size, start)
+
+
+def test_a_batch_of_garbage_continues_one_byte_below_its_limit():
+    group, keys = group_with_garbage(bytes(GARBAGE_BYTES_MAX - 1))
+
+    assert group.machine.find_garbage(group.rows, 100) == [(key, None) for key in keys[:2]]

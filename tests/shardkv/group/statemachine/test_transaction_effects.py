@@ -234,12 +234,12 @@ def test_the_feature_level_decides_whether_a_ttl_starts_at_prepare_or_finish(lev
 def test_a_prepared_write_stores_a_deadline_only_for_a_new_ttl():
     """Replicas of different releases must store identical rows."""
     shards = Shards()
-    shards.prepare((), tuple(Addition(b"n", 1, None, ttl) for ttl in (None, KEEP_TTL_MS, 2000)))
+    shards.prepare((), tuple(Addition(b"n", 1, None, ttl) for ttl in (None, KEEP_TTL_MS, 1)))
 
     writes = [
         (Op.PUT, b"n", b"6", 2, 0, 0),
         (Op.PUT, b"n", b"7", 3, -1, 0),
-        (Op.PUT, b"n", b"8", 4, 2000, NOW + 2000),
+        (Op.PUT, b"n", b"8", 4, 1, NOW + 1),
     ]
     assert shards.group.copy(S0)[b"p\0\0"] == msgpack.packb((1, ID, 1, (), writes))
 

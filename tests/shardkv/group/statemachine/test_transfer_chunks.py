@@ -105,7 +105,7 @@ def test_a_chunk_covers_a_limited_number_of_superseded_changes():
 def test_the_index_of_latest_changes_is_cleared_only_above_its_budget():
     source = Source()
     source.log.bytes_max = 3 * (2 + LATEST_OVERHEAD_BYTES)
-    keys = [b"k%d" % number for number in range(6)]
+    keys = [b"k%d" % number for number in range(7)]
 
     def indexed_after(*written):
         for key in written:
