@@ -19,7 +19,7 @@ from bench.stores import Etcd, Network, Shardkv, make_certificates
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 
-pytestmark = pytest.mark.retryable
+pytestmark = [pytest.mark.retryable, pytest.mark.timing]
 
 BUILD_VENV: Final = Path(sys.prefix)
 

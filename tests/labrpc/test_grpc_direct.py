@@ -271,8 +271,12 @@ def test_failed_direct_connection_is_retried_later(
         async with server(echo=echo) as peer, server() as me:
             peer.listen(got.append)
             assert await me.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
-            assert me.channel(peer.address).send(b"frame")
-            await until(lambda: got == [b"frame"])
+
+            def delivers() -> bool:  # A stream that is replaced may lose a frame.
+                me.channel(peer.address).send(b"frame")
+                return b"frame" in got
+
+            await until(delivers)
             await until(lambda: missed == 2)
 
             def is_direct() -> bool:

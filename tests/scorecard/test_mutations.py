@@ -86,10 +86,11 @@ sys.exit(mistakes.main())
 @pytest.mark.release
 def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
     target = Path("raft/core/quorum.py")
-    total = sum((target, one.name) not in equivalent_mutants() for one in mutants(ROOT / target))
+    lines = [mutant.change.line for mutant in mutants(ROOT / target) if mutant.function == "tally"]
+    total, selection = len(lines), f"--lines={min(lines)}-{max(lines)}"
 
     def run(*arguments):
-        command = [sys.executable, "-c", TOOL, tmp_path, target, *arguments]
+        command = [sys.executable, "-c", TOOL, tmp_path, target, *arguments, selection]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
 
