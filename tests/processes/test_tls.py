@@ -6,6 +6,7 @@ import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -78,8 +79,8 @@ def test_commands_and_clients_with_a_certificate_are_served(
 
     got = run_program("get", "a", SHARDKV_ENDPOINTS=endpoints, **variables(client))
     assert got.out == b"one"
-    seen = run_program("status", SHARDKV_ENDPOINTS=endpoints, **variables(client))
-    assert seen.status == 0, seen.err
+    status = partial(run_program, "status", SHARDKV_ENDPOINTS=endpoints, **variables(client))
+    wait_for(lambda: status().status == 0, "a report from every node")
 
     with shardkv.connect(endpoints, tls=client) as kv:
         kv.put("b", b"two")

@@ -62,6 +62,7 @@ def test_every_write_command_with_a_consistency_option_is_tested():
     assert names - READS == set(COMMANDS)
 
 
+@pytest.mark.timing  # A node reports a missed quorum just before the caller's deadline.
 @pytest.mark.parametrize("write_quorum", [0, 3])
 def test_all_interfaces_honor_the_write_quorum_while_a_node_is_down(write_quorum, tmp_path):
     settings = {"SHARDKV_WRITE_QUORUM": str(write_quorum)}

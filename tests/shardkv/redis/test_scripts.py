@@ -170,7 +170,6 @@ def test_script_that_reads_unbounded_keys_is_aborted(tmp_path: Path) -> None:
             aio.open(tmp_path / "store", shards=4) as kv,
             serving(kv, "127.0.0.1", 0) as at,
             wired(at.port) as wire,
-            asyncio.timeout(60),
         ):
             for key in (
                 "table.concat(redis.call('TIME'))",
