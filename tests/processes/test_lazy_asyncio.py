@@ -47,7 +47,7 @@ FIRST_CALLS = {
 }
 
 
-def errors_of_first_calls(endpoints, **options) -> dict[str, Exception | None]:
+def errors_of_first_calls(endpoints, calls=FIRST_CALLS, **options) -> dict[str, Exception | None]:
     """Make each call on a new client."""
 
     async def attempt(call) -> None:
@@ -55,9 +55,9 @@ def errors_of_first_calls(endpoints, **options) -> dict[str, Exception | None]:
             await call(kv)
 
     async def scenario():
-        return await asyncio.gather(*map(attempt, FIRST_CALLS.values()), return_exceptions=True)
+        return await asyncio.gather(*map(attempt, calls.values()), return_exceptions=True)
 
-    return dict(zip(FIRST_CALLS, run(scenario()), strict=True))
+    return dict(zip(calls, run(scenario()), strict=True))
 
 
 def other_than(kind: type, errors: dict) -> dict:
@@ -65,7 +65,9 @@ def other_than(kind: type, errors: dict) -> dict:
 
 
 def test_any_call_can_be_the_first(cluster: Cluster) -> None:
-    assert errors_of_first_calls(cluster.endpoints, timeout=SOON) == dict.fromkeys(FIRST_CALLS)
+    calls = FIRST_CALLS | {"lock": lambda kv: enter(kv.lock("lazy/lock", wait=SOON))}
+
+    assert errors_of_first_calls(cluster.endpoints, calls, timeout=SOON) == dict.fromkeys(calls)
 
 
 def test_a_call_that_cannot_connect_has_a_definite_outcome() -> None:

@@ -34,6 +34,8 @@ from tests.support.timeouts import PollingTimeout, Stopwatch, WaitTimeout
 ROOT = Path(__file__).parents[2]
 SOON = 20.0
 """The timeout for what takes 2 s on an idle machine. Only a failing test waits this long."""
+START_SECONDS = 60.0
+"""The timeout for starting a cluster, which may have to compile its sources first."""
 PROGRAM = (sys.executable, "-m", "shardkv")
 NODE_LINE = re.compile(r"(n\d+) client (\S+) pid (\d+)")
 EXIT_REPORT = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
@@ -358,6 +360,7 @@ class Cluster:
         wait_for(
             lambda: "ready" in self.lines() or up.poll() is not None,
             "ready",
+            START_SECONDS,
         )
         assert up.poll() is None, f"up ended with {up.poll()}: {self.up_stderr()}"
         listed = YAML(typ="safe").load((self.data / "cluster.yaml").read_text())
