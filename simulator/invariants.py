@@ -289,6 +289,29 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "from a node), provided that a live node is free to replace each dead one "
         "(`healing.py`)"
     ),
+    # Traffic spikes, in dedicated runs on nodes with a finite CPU (`spikes/`). The capacity is the
+    # throughput of closed-loop clients, and a spike offers four times as much.
+    "O1": "during a spike, requests succeed at 80% of the capacity or more",
+    "O2": (
+        "from 3 s after the load falls to half of the capacity, 99% of the requests that start "
+        "in each second succeed"
+    ),
+    "O3": "a spike causes no election",
+    "O4": (
+        "during and after a spike, every node reports its status within 1 s, and the controller "
+        "completes an operator's queries and changes within 2 s"
+    ),
+    "O5": "a spike costs no client its lock or lease, not even a client that causes the spike",
+    "O6": "during a spike, 99% of the requests of another client with a light load succeed",
+    "O7": (
+        "neither a node's unanswered requests nor its unapplied log entries amount to more work "
+        "than it can do in twice the clients' timeout [every 50 ms]"
+    ),
+    "O8": "a single burst that the cluster can serve within its timeout succeeds completely",
+    "O9": (
+        "a `put_many`, import, export or prefix delete that starts during a spike completes, "
+        "with the correct result, within 60 s after the load has ended"
+    ),
     # Resource bounds. Process memory and LevelDB's disk overhead are measured on real processes
     # instead (`bench/`).
     "B1": (

@@ -34,12 +34,12 @@ def checking_rejections(observer: Observer) -> Iterator[None]:
 def _with_check(
     observer: Observer, original: Callable[..., Coroutine[Any, Any, Reply]]
 ) -> Callable[..., Coroutine[Any, Any, Reply]]:
-    async def answer(server: GroupServer, frame: Frame, *, is_full: bool) -> Reply:
+    async def answer(server: GroupServer, frame: Frame, *more: Any, **options: Any) -> Reply:
         machine = server.machine
         number = machine.config_number
         shards = [_shard_of(server, operation) for operation in frame.operations]
         served = {shard for shard in shards if _serves(machine, shard)}
-        reply = await original(server, frame, is_full=is_full)
+        reply = await original(server, frame, *more, **options)
         if machine.config_number != number:
             return reply
         for shard, operation, result in zip(shards, frame.operations, reply.results, strict=False):

@@ -24,6 +24,7 @@ from traceback import extract_tb
 from typing import Any, Final, NoReturn, TypeVar
 
 from labrpc.sim.chance import Seed
+from labrpc.sim.cpu import Cpu
 from labrpc.sim.disk import DiskFailed
 
 T = TypeVar("T")
@@ -102,6 +103,12 @@ class _Timer(asyncio.TimerHandle):
         return _describe_call(self.call)
 
 
+class _Message(_Timer):
+    """A timer that one process set for another, which is how the network delivers a message."""
+
+    __slots__ = ()
+
+
 def _describe_call(call: tuple[Any, ...]) -> str:
     return f"{call[0]!r} with {call[1:]!r:.200}" if call else "a canceled callback"
 
@@ -130,6 +137,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._timers: list[tuple[float, int, Any]] = []
         self._suspended: dict[str, list[asyncio.Handle]] = {}
         self._rates: dict[str, float] = {}
+        self._cpus: dict[str, Cpu] = {}
+        self._is_on_cpu = False  # whether the running callback's process has a finite CPU
+        self._spent = 0.0  # the seconds that the running callback has spent so far
         self.set_task_factory(self._make_task)  # type: ignore[arg-type]
         self.set_exception_handler(self._record_failure)
 
@@ -164,12 +174,15 @@ class VirtualLoop(base_events.BaseEventLoop):
         Call this before those processes set their first timer. A run without skew has no overhead.
         """
         self._rates = dict(rates)
+        self._use_process_clocks()
+
+    def _use_process_clocks(self) -> None:
         self.time = self._skewed_time  # type: ignore[method-assign]
         self.call_at = self._skewed_call_at  # type: ignore[method-assign]
         self.call_later = self._skewed_call_later  # type: ignore[method-assign]
 
     def _skewed_time(self) -> float:
-        return self._now * self._rates.get(PROCESS.get(), 1.0)
+        return (self._now + self._spent) * self._rates.get(PROCESS.get(), 1.0)
 
     def _skewed_call_at(
         self, when: float, *call: Any, context: Context | None = None
@@ -177,12 +190,58 @@ class VirtualLoop(base_events.BaseEventLoop):
         rate = self._rates.get(PROCESS.get(), 1.0)
         # Never fire before `when` by the caller's clock, despite rounding errors.
         true_when = when if rate == 1.0 else when / rate + RESOLUTION_SECONDS
+        if self._cpus and context is not None and context.get(PROCESS, "") != PROCESS.get():
+            self._timers_set += 1
+            message = _Message(true_when, call, self, context)
+            heappush(self._timers, (true_when, self._timers_set, message))
+            return message
         return VirtualLoop.call_at(self, true_when, *call, context=context)
 
     def _skewed_call_later(
         self, delay: float, *call: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self._skewed_call_at(self._skewed_time() + delay, *call, context=context)
+
+    # Finite CPUs
+
+    def limit_cpu(self, process: str) -> Cpu:
+        """Give a process a finite CPU (`cpu.py`) unless it has one, and return that CPU."""
+        if process not in self._cpus:
+            self._cpus[process] = Cpu(process_context(process), self._run_on_cpu, self._call_after)
+            self._use_process_clocks()
+        return self._cpus[process]
+
+    def spend(self, seconds: float) -> None:
+        """Keep the calling process busy for `seconds`. Without a finite CPU, work is free."""
+        if self._is_on_cpu:
+            self._spent += seconds
+
+    def _queue_for_cpu(self, handle: Any) -> bool:
+        """Pass a handle to its process's CPU if there is one, and return whether it was passed."""
+        cpu = self._cpus.get(handle._context.get(PROCESS, ""))
+        if cpu is None or handle._context is cpu.context:
+            return False
+        cpu.enqueue(handle, is_message=type(handle) is _Message)
+        return True
+
+    def _run_on_cpu(self, handle: Any) -> float:
+        """Run a callback, and return the seconds that it spent."""
+        self._is_on_cpu = True
+        try:
+            handle._context.run(*handle.call)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:
+            self._report_callback_error(handle, error)
+        finally:
+            spent, self._spent, self._is_on_cpu = self._spent, 0.0, False
+        return spent
+
+    def _call_after(self, seconds: float, callback: Callable[[], None], context: Context) -> None:
+        if seconds:
+            VirtualLoop.call_later(self, seconds, callback, context=context)
+        else:
+            self.call_soon(callback, context=context)
 
     # Methods that the base class requires
 
@@ -193,7 +252,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         one. When none is ready, the clock jumps to the next timer.
         """
         ready, pop, suspended = self._ready, heapq.heappop, self._suspended
-        popleft = ready.popleft
+        popleft, cpus = ready.popleft, self._cpus
         due = self._now + RESOLUTION_SECONDS
         turns_without_time = 0
         while True:
@@ -216,6 +275,8 @@ class VirtualLoop(base_events.BaseEventLoop):
             for _ in range(len(ready)):
                 handle = popleft()
                 if handle._cancelled or (suspended and self._suspend_if_paused(handle)):
+                    continue
+                if cpus and self._queue_for_cpu(handle):
                     continue
                 self.events += 1
                 try:  # as `Handle._run` does

@@ -30,7 +30,7 @@ from simulator.scenario import ScenarioConfig, broken_invariant, play
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ("simulator", "labs", "tests/support")
-ID = re.compile(r'"([RSCLHBXKW][1-9][0-9]?)"')
+ID = re.compile(r'"([RSCLHBXKWO][1-9][0-9]?)"')
 
 
 BY_TESTS = {"K2", "K7", "X7"}

@@ -1,0 +1,47 @@
+"""The loads that a spike can consist of."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from shardkv.limits import KIB
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Load:
+    """What the busy clients send, and what else happens meanwhile. Times are in seconds."""
+
+    request: Literal["put", "get", "transaction"] = "put"
+    value_bytes: int = 256
+    ttl: float | None = None
+    groups: int = 1
+    """The number of groups. With two, every transaction spans both."""
+    clients: int = 4
+    concurrency: int = 64
+    """The number of requests in flight while the capacity is measured."""
+    timeout: float = 0.5
+    tries: int = 3
+    light_rate: float = 10.0
+    """The light client's requests per second, which must be well below a busy client's."""
+    is_burst: bool = False
+    """Whether all requests start at the same instant."""
+    has_bulk_work: bool = False
+    has_faults: bool = False
+    """Whether nodes crash and shards move. Only safety is checked then."""
+
+
+LOADS: Final[Mapping[str, Load]] = {
+    "puts": Load(),
+    "large": Load(value_bytes=32 * KIB, concurrency=16),
+    "ttl": Load(ttl=600.0),
+    "reads": Load(request="get"),
+    "transactions": Load(request="transaction"),
+    "cross-group": Load(request="transaction", groups=2, concurrency=24),
+    "one-client": Load(clients=1),
+    "many-clients": Load(clients=200, light_rate=1.5),
+    "patient": Load(clients=1, ttl=600.0, timeout=10.0, tries=1),
+    "burst": Load(timeout=10.0, tries=1, is_burst=True),
+    "bulk": Load(has_bulk_work=True),
+    "faults": Load(groups=2, has_faults=True),
+    "transaction-faults": Load(request="transaction", groups=2, concurrency=24, has_faults=True),
+}

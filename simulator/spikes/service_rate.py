@@ -1,0 +1,108 @@
+"""The CPU time that a simulated node spends on each kind of work.
+
+The costs attach to steps that any admission policy must take, and know nothing about the policy.
+A node serves a few hundred operations per second, so that overloading it is cheap. A small write
+costs its leader 2.6 ms, a rejection after decoding a sixth of that, and one before decoding about
+1%. Clients, timers, snapshots and the controller's commands cost nothing beyond their messages.
+
+The costs are installed by patching, so they need a build that is not compiled.
+"""
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+from labrpc.sim.loop import VirtualLoop
+from labrpc.sim.network import SimChannel, _Call
+from shardkv.group.server.group import GroupServer
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Command
+from shardkv.protocol.kv import Frame, decode_frame
+from shardkv.types import Row
+
+
+class Cost(NamedTuple):
+    """The CPU time of one step, in seconds."""
+
+    per_item: float
+    per_byte: float
+
+    def of(self, items: int, size: int) -> float:
+        return items * self.per_item + size * self.per_byte
+
+
+RECEIVE: Final = Cost(30e-6, 3e-9)
+"""Receiving a request, a response or a Raft frame."""
+RESPOND: Final = Cost(0.0, 100e-9)
+"""Building a response. This is what a page of a listing or of a shard transfer costs."""
+DECODE: Final = Cost(400e-6, 40e-9)
+RUN: Final = Cost(400e-6, 0.0)
+"""Checking and proposing a write, or preparing a read."""
+APPLY: Final = Cost(1700e-6, 250e-9)
+"""Applying a command, on every replica."""
+READ: Final = Cost(1200e-6, 50e-9)
+
+
+@contextmanager
+def finite_service_rate(nodes: Iterable[str]) -> Iterator[None]:
+    """Make work take time on these nodes for the duration of the block."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    for node in nodes:
+        loop.limit_cpu(node)
+
+    def before(owner: object, name: str, cost: Callable[..., float]) -> AbstractContextManager[Any]:
+        original = getattr(owner, name)
+
+        def charged(*arguments: Any, **options: Any) -> Any:
+            loop.spend(cost(*arguments))
+            return original(*arguments, **options)
+
+        return patch.object(owner, name, charged)
+
+    def after(owner: object, name: str, cost: Callable[..., float]) -> AbstractContextManager[Any]:
+        original = getattr(owner, name)
+
+        def charged(*arguments: Any, **options: Any) -> Any:
+            result = original(*arguments, **options)
+            loop.spend(cost(result, *arguments))
+            return result
+
+        return patch.object(owner, name, charged)
+
+    patches = [
+        before(SimChannel, "_arrive", lambda _, frame, target: RECEIVE.of(1, len(frame))),
+        before(_Call, "_arrive", lambda call: RECEIVE.of(1, len(call.body))),
+        before(_Call, "_deliver", lambda _, outcome: RECEIVE.of(1, _size(outcome))),
+        before(_Call, "respond", lambda _, outcome: RESPOND.of(1, _size(outcome))),
+        before(GroupServer, "handle_frame", lambda _, frame, *__: RUN.of(len(frame.operations), 0)),
+        before(StoreMachine, "apply", lambda _, index, command, rows: _apply_seconds(command)),
+        after(StoreMachine, "get", lambda row, *_: READ.of(1, _size(row))),
+    ]
+    patches += [
+        after(module, "decode_frame", _decode_seconds)
+        for name, module in list(sys.modules.items())
+        if name.startswith("shardkv.") and vars(module).get("decode_frame") is decode_frame
+    ]
+    with ExitStack() as stack:
+        for each in patches:
+            stack.enter_context(each)
+        yield
+
+
+def _decode_seconds(frame: Frame, body: bytes, *_: object) -> float:
+    return DECODE.of(len(frame.operations), len(body))
+
+
+def _apply_seconds(command: bytes | Command) -> float:
+    return APPLY.of(1, len(command if isinstance(command, bytes) else encode(command)))
+
+
+def _size(outcome: object) -> int:
+    """Return the bytes in a response or a row. An error has none."""
+    data = outcome.value if isinstance(outcome, Row) else outcome
+    return len(data) if isinstance(data, bytes) else 0
