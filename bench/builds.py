@@ -45,26 +45,27 @@ class Build:
     """Version, commit, Python version and whether it is compiled, for the result file."""
     etcd: str = ETCD_PROGRAM
     """The etcd binary to compare with: a path, or a name on the PATH."""
+    checkout: Path | None = None
+    """A source tree that `program` runs instead of the installed shardkv."""
 
     @classmethod
-    def of(cls, venv: Path, etcd: str = ETCD_PROGRAM) -> "Build":
+    def of(cls, venv: Path, etcd: str = ETCD_PROGRAM, checkout: Path | None = None) -> "Build":
         python = venv.absolute() / "bin/python"
         if not python.exists():
             raise BenchmarkError(f"{venv} is not a virtualenv: it has no bin/python")
-        done = subprocess.run(
-            [python, "-P", "-c", _DESCRIBE], capture_output=True, text=True, check=False
-        )
+        command = [*_python_command(python, checkout), "-c", _DESCRIBE]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise BenchmarkError(f"cannot import shardkv in {venv}; install it:\n{done.stderr}")
         about = json.loads(done.stdout)
         source, interpreter = Path(about.pop("source")), about.pop("interpreter")
         about["commit"] = "" if "site-packages" in source.parts else commit_of(source)
-        return cls(python, interpreter, about, etcd)
+        return cls(python, interpreter, about, etcd, checkout)
 
     @property
     def program(self) -> tuple[str, ...]:
         """The `shardkv` command. `-P` keeps sources in the current directory from shadowing it."""
-        return str(self.python), "-P", "-m", "shardkv"
+        return *_python_command(self.python, self.checkout), "-m", "shardkv"
 
     def etcd_python(self) -> Path:
         """Return a Python with etcd's client on this build's interpreter; install it if needed."""
@@ -86,3 +87,8 @@ class Build:
         """Name etcd's Python client and the versions of its libraries, for the result file."""
         command = [str(self.etcd_python()), "-P", "-c", _DESCRIBE_ETCD_CLIENT]
         return subprocess.check_output(command, text=True).strip()
+
+
+def _python_command(python: Path, checkout: Path | None) -> tuple[str, ...]:
+    environment = ("env", f"PYTHONPATH={checkout.absolute()}") if checkout else ()
+    return *environment, str(python), "-P"

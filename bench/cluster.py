@@ -4,9 +4,11 @@
 """
 
 import contextlib
+import errno
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -27,8 +29,9 @@ STARTED_SECONDS_MAX: Final = 120.0
 PEER_PORTS: Final = (1, 5)
 """Distances from a node's client port to its peer port and to the port for direct connections that
 accompanies it. The latter is open too briefly for the delay proxy to find it."""
-
-_places: set[int] = set()
+CLUSTERS_MAX: Final = 100
+RESERVATION_PORT: Final = 98
+"""Distance from a cluster's base port to the port whose socket reserves the block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,13 +108,19 @@ def _document(address: str) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def reserved_ports() -> Iterator[int]:
-    """Reserve a block of ports for one cluster of this process, and yield the first."""
-    place = next(n for n in range(100) if n not in _places)
-    _places.add(place)
-    try:
-        yield BASE_PORT + PORTS_A_CLUSTER * place
-    finally:
-        _places.discard(place)
+    """Reserve a block of ports that no other benchmark's cluster uses, and yield the first."""
+    for place in range(CLUSTERS_MAX):
+        base = BASE_PORT + PORTS_A_CLUSTER * place
+        with socket.socket() as reservation:
+            try:
+                reservation.bind(("127.0.0.1", base + RESERVATION_PORT))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    continue
+                raise
+            yield base
+            return
+    raise RuntimeError(f"no block of ports from {BASE_PORT} is free; set BENCH_PORT")
 
 
 @contextlib.contextmanager

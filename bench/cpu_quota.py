@@ -22,13 +22,32 @@ class QuotaUnavailable(Exception):
 class CpuQuota:
     """Cgroups that have the same CPU limit and hold one process each."""
 
+    cores: float
     _parent: Path
+    _is_v2: bool
+    _groups: list[Path] = field(default_factory=list)
     _unused: list[Path] = field(default_factory=list)
 
     def limit(self, pid: int) -> None:
         """Move a process, with all its threads, into a cgroup of its own."""
         with _explained(self._parent):
             (self._unused.pop() / "cgroup.procs").write_text(str(pid))
+
+    def lift(self) -> None:
+        """Let the processes run without a limit until `restore` is called."""
+        self._set("max" if self._is_v2 else "-1")
+
+    def restore(self) -> None:
+        self._set(str(round(self.cores * PERIOD_US)))
+
+    def _set(self, quota: str) -> None:
+        with _explained(self._parent):
+            for group in self._groups:
+                if self._is_v2:
+                    (group / "cpu.max").write_text(f"{quota} {PERIOD_US}")
+                else:
+                    (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
+                    (group / "cpu.cfs_quota_us").write_text(quota)
 
 
 @contextlib.contextmanager
@@ -41,19 +60,16 @@ def cpu_quota(cores: float, processes: int) -> Iterator[CpuQuota]:
         QuotaUnavailable: There is no CPU controller, or it is not writable.
     """
     parent, is_v2 = _parent_cgroup()
-    quota, quota_us = CpuQuota(parent), round(cores * PERIOD_US)
+    quota = CpuQuota(cores, parent, is_v2)
     with contextlib.ExitStack() as stack:
         with _explained(parent):
             for _ in range(processes):
                 group = parent / f"shardkv-bench-{os.getpid()}-{secrets.token_hex(4)}"
                 group.mkdir()
                 stack.callback(group.rmdir)
-                if is_v2:
-                    (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
-                else:
-                    (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
-                    (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+                quota._groups.append(group)
                 quota._unused.append(group)
+        quota.restore()
         yield quota
 
 

@@ -145,7 +145,7 @@ def commit_of(directory: Path) -> str:
     A trailing "+" marks uncommitted changes, other than to the files that benchmarks write.
     """
     git = ("git", "-C", str(directory))
-    written = (":/!bench/results", ":/!docs/performance.md", ":/!README.md")
+    written = (":/!bench/results", ":/!docs/performance.md", ":/!docs/overload.svg", ":/!README.md")
     changed = _said(*git, "status", "--porcelain", "--untracked-files=no", ":/", *written)
     return _said(*git, "rev-parse", "--short", "HEAD") + ("+" if changed else "")
 

@@ -17,7 +17,9 @@ import tempfile
 import time
 import urllib.request
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
@@ -122,6 +124,17 @@ class Cluster(ABC):
     @abstractmethod
     def _is_leader(self, node: int) -> bool: ...
 
+    @abstractmethod
+    def _terms(self, node: int) -> Mapping[int, int]:
+        """Return the Raft term of each group on a node."""
+
+    def terms(self) -> int:
+        """Return the sum of the groups' Raft terms, which every election increases."""
+        highest = Counter[int]()
+        for node in range(NODES):
+            highest |= Counter(_wait_for("a node's Raft terms", partial(self._terms, node)))
+        return highest.total()
+
     def leader(self) -> int:
         """Wait until a node is the leader, and return its number."""
 
@@ -197,6 +210,16 @@ class Shardkv(Cluster):
             run([*self.build.program, *words, *address])
         self._token = user.read_text().strip()
 
+    def add_user(self, name: str, password: str) -> None:
+        """Add a user that can write the benchmark's keys. The cluster must use TLS."""
+        assert self.tls is not None
+        command = [
+            *self.build.program, "user", "add", name, "--write", PREFIX, "--password",
+            "--endpoints", ",".join(self.running.endpoints), "--tls-ca", self.tls.ca,
+            "--token-file", str(self.running.data / "operator.token"),
+        ]  # fmt: skip
+        run(command, stdin=password)
+
     def pids(self) -> Mapping[str, int]:
         return {f"n{node + 1}": self.running.pid(node) for node in range(NODES)}
 
@@ -240,6 +263,9 @@ class Shardkv(Cluster):
 
     def _is_leader(self, node: int) -> bool:
         return any(g["gid"] == 1 and g["role"] == "leader" for g in self._status(node)["groups"])
+
+    def _terms(self, node: int) -> Mapping[int, int]:
+        return {group["gid"]: group["term"] for group in self._status(node)["groups"]}
 
     def _status(self, node: int) -> Any:
         return self._json(node, "/status", headers=self.http_headers())
@@ -377,6 +403,9 @@ class Etcd(Cluster):
     def _is_leader(self, node: int) -> bool:
         status = self._json(node, "/v3/maintenance/status", {})
         return bool(status.get("leader") == status["header"]["member_id"])
+
+    def _terms(self, node: int) -> Mapping[int, int]:
+        return {1: int(self._json(node, "/v3/maintenance/status", {})["raftTerm"])}
 
 
 def records() -> list[tuple[str, str]]:

@@ -1,0 +1,175 @@
+"""Start the servers and the client processes for one interface."""
+
+import argparse
+import base64
+import contextlib
+import json
+import secrets
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from bench.builds import ROOT, BenchmarkError, Build
+from bench.cpu_quota import CpuQuota, cpu_quota
+from bench.overload.workload import Workload
+from bench.peers.processes import running
+from bench.stores import HOST, NODES, PREFIX, Cluster, Etcd, Shardkv, make_certificates
+
+GATEWAY: Final = "gateway"
+BUSY_KEYS: Final = 4000
+LIGHT_KEYS: Final = 64
+DATA_BYTES_MAX: Final = 16 * 1024**2
+"""With large values, the busy client uses fewer keys."""
+PROBE_PATHS: Final = ("/livez", "/readyz")
+_START_WORKER: Final = """
+import sys
+sys.path.insert(0, sys.argv[1])
+import bench
+sys.path[0] = sys.argv[2]
+from bench.overload.worker import main
+main()
+"""
+"""Takes `bench` from the first checkout, and the client library from the second."""
+
+
+class Worker:
+    """The handle of a `worker.py` process."""
+
+    def __init__(self, workload: Workload, checkout: Path) -> None:
+        command = [sys.executable, "-P", "-c", _START_WORKER, str(ROOT), str(checkout)]
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        self.pid = self._process.pid
+        self._write(asdict(workload))
+
+    def _write(self, message: object) -> None:
+        print(json.dumps(message), file=self._process.stdin, flush=True)
+
+    def start(self, method: str, *arguments: object) -> None:
+        self._write([method, *arguments])
+
+    def result(self) -> Any:
+        assert self._process.stdout is not None
+        if not (line := self._process.stdout.readline()):
+            raise BenchmarkError("a client process failed; its error is printed above")
+        return json.loads(line)
+
+    def call(self, method: str, *arguments: object) -> Any:
+        self.start(method, *arguments)
+        return self.result()
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.communicate()
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    store: Cluster
+    servers: dict[str, int]
+    """The IDs of the processes that have a quota, by name."""
+    probes: list[tuple[str, str]]
+    """The name of a server, and one of its health URLs."""
+    quotas: dict[str, CpuQuota]
+    busy: Worker
+    light: Worker
+
+    def call_both(self, method: str) -> tuple[Any, Any]:
+        self.light.start(method)
+        return self.busy.call(method), self.light.result()
+
+    def lift_quotas(self) -> None:
+        for quota in self.quotas.values():
+            quota.lift()
+
+    def restore_quotas(self) -> None:
+        for quota in self.quotas.values():
+            quota.restore()
+
+
+@contextlib.contextmanager
+def deployed(interface: str, build: Build, options: argparse.Namespace) -> Iterator[Deployment]:
+    """Start a cluster and two clients, write the keys, and then apply the CPU quota."""
+    with contextlib.ExitStack() as stack:
+        node_quota = stack.enter_context(cpu_quota(options.quota, NODES))
+        gateway_quota = stack.enter_context(cpu_quota(options.gateway_quota, 1))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-overload-")))
+        tls = make_certificates(directory) if options.tls else None
+        store: Cluster
+        paths: tuple[str, ...]
+        if interface.startswith("etcd"):
+            store, paths = stack.enter_context(Etcd.started(build, tls)), ("/health",)
+        else:
+            store, paths = stack.enter_context(Shardkv.started(build, tls)), PROBE_PATHS
+        servers = dict(store.pids())
+        probes = [(name, store.url(n) + path) for n, name in enumerate(servers) for path in paths]
+        port = (store.http_port if interface == "http" else store.grpc_port)(store.leader())
+        if interface == "redis":
+            port = store.grpc_port(0) + 3
+            gateway = running([_gateway_command(store, port)], [port, port + 1], directory)
+            (servers[GATEWAY],) = stack.enter_context(gateway)
+            probes += [(GATEWAY, f"http://{HOST}:{port + 1}{path}") for path in paths]
+        checkout = (options.client_checkout or options.checkout) if interface == "python" else None
+        busy, light = (
+            stack.enter_context(contextlib.closing(Worker(workload, checkout or ROOT)))
+            for workload in _workloads(interface, store, port, options)
+        )
+        quotas = {name: gateway_quota if name == GATEWAY else node_quota for name in servers}
+        deployment = Deployment(store, servers, probes, quotas, busy, light)
+        deployment.call_both("fill")
+        for name, pid in servers.items():
+            quotas[name].limit(pid)
+        stack.callback(deployment.lift_quotas)  # The servers stop sooner without them.
+        yield deployment
+
+
+def _endpoints(store: Cluster) -> list[str]:
+    return list(store.running.endpoints) if isinstance(store, Shardkv) else []
+
+
+def _gateway_command(store: Cluster, port: int) -> list[str]:
+    command = [
+        *store.build.program, "redis", "--endpoints", ",".join(_endpoints(store)),
+        "--listen", f"{HOST}:{port}", "--http", f"{HOST}:{port + 1}",
+    ]  # fmt: skip
+    if store.tls:
+        command += [
+            "--listen-tls", "--no-tls-client-auth", "--tls-ca", store.tls.ca,
+            "--tls-cert", store.tls.certificate, "--tls-key", store.tls.key,
+        ]  # fmt: skip
+    return command
+
+
+def _workloads(
+    interface: str, store: Cluster, port: int, options: argparse.Namespace
+) -> Iterator[Workload]:
+    busy_keys = min(BUSY_KEYS, DATA_BYTES_MAX // options.value_bytes)
+    for name, keys, tries in (("busy", busy_keys, options.tries), ("light", LIGHT_KEYS, 1)):
+        workload = Workload(
+            interface=interface,
+            port=port,
+            endpoints=_endpoints(store),
+            prefix=f"{PREFIX}{name}/",
+            keys=keys,
+            operation=options.operation,
+            value_bytes=options.value_bytes,
+            timeout=options.timeout,
+            tries=tries,
+            http_deadline=options.http_deadline,
+            ca=store.tls.ca if store.tls else None,
+        )
+        yield _with_login(workload, store, name) if store.tls else workload
+
+
+def _with_login(workload: Workload, store: Cluster, user: str) -> Workload:
+    if not isinstance(store, Shardkv):  # etcd accepts a password only in exchange for a token.
+        return replace(workload, authorization=store.http_headers()["Authorization"])
+    password = secrets.token_hex(16)
+    store.add_user(user, password)
+    basic = base64.b64encode(f"{user}:{password}".encode()).decode()
+    return replace(workload, user=user, password=password, authorization=f"Basic {basic}")

@@ -1,0 +1,166 @@
+"""Measure one deployment: its capacity, a spike with its recovery, and the plot's other points."""
+
+import argparse
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+from bench.builds import BenchmarkError
+from bench.measuring import CpuWatch, cpu_seconds
+from bench.overload.deployment import Deployment
+from bench.overload.load import BUCKETS_PER_SECOND, Phase, Tally, recovery_seconds
+from bench.overload.monitors import peak_memory, probing
+
+CALLERS: Final = (16, 128, 512, 2048)
+"""The steps of the closed loop. More callers allow larger batches, and so a higher rate."""
+CALM_FACTOR: Final = 0.5
+LIGHT_PER_SECOND: Final = 20.0
+LIGHT_FACTOR_MAX: Final = 0.05
+LEAD_IN_SECONDS: Final = 1.5
+"""How long a point's load runs before it is measured, so that queues and retries build up."""
+START_SECONDS: Final = 0.05
+IDLE_CORES: Final = 0.25
+IDLE_SAMPLE_SECONDS: Final = 0.2
+DRAIN_SECONDS_MAX: Final = 10.0
+
+
+class Experiment:
+    def __init__(self, deployment: Deployment, options: argparse.Namespace) -> None:
+        self._deployment = deployment
+        self._options = options
+
+    def run(self) -> dict[str, Any]:
+        """Return the figures for the result file."""
+        options = self._options
+        steps = self._saturate()
+        best = max(steps, key=lambda step: step["per_second"])
+        capacity = options.capacity or best["per_second"]
+        if not capacity:
+            raise BenchmarkError("no request of the closed loop succeeded in time; raise --quota")
+        found = {"capacity": capacity, "closed_loop": best, **self._spike(capacity), "points": []}
+        for factor in options.points:
+            self._drain()
+            plan = [(factor, LEAD_IN_SECONDS), (factor, options.point_seconds)]
+            found["points"].append(self._offer(capacity, plan)[-1])
+            _print_phase("point", found["points"][-1])
+        return found
+
+    def _saturate(self) -> list[dict[str, Any]]:
+        """Add callers for as long as their requests can be expected to succeed in time."""
+        deployment, options = self._deployment, self._options
+        steps: list[dict[str, Any]] = []
+        for callers in CALLERS:
+            # By Little's law, the latency is the number of callers divided by the rate.
+            fitting = int(steps[-1]["per_second"] * options.timeout / 2) if steps else callers
+            if steps and fitting < 1.5 * steps[-1]["callers"]:
+                break
+            with CpuWatch(deployment.servers.copy) as cpu, peak_memory(deployment.servers) as peaks:
+                began = time.time()
+                step = deployment.busy.call(
+                    "saturate", min(callers, fitting), options.capacity_seconds
+                )
+                ended = time.time()
+            used = max(
+                seconds / (ended - began) / deployment.quotas[name].cores
+                for name, seconds in cpu.between(began, ended).items()
+            )
+            steps.append({**step, "quota_used": used, "memory_mb": peaks})
+            print(
+                f"  closed loop, {step['callers']} callers: {step['per_second']:,.0f}/s with "
+                f"{used:.0%} of the quota, errors {step['errors']}",
+                flush=True,
+            )
+        return steps
+
+    def _spike(self, capacity: float) -> dict[str, Any]:
+        deployment, options, store = self._deployment, self._options, self._deployment.store
+        plan = {
+            "before": (CALM_FACTOR, options.before_seconds),
+            "spike": (options.factor, options.spike_seconds),
+            "after": (CALM_FACTOR, options.after_seconds),
+        }
+        self._drain()
+        deployment.call_both("hold")
+        terms = store.terms()
+        with (
+            probing(deployment.probes, store.tls.ca if store.tls else None) as probes,
+            peak_memory(deployment.servers) as memory,
+        ):
+            phases = dict(zip(plan, self._offer(capacity, list(plan.values())), strict=True))
+        for name, phase in phases.items():
+            _print_phase(name, phase)
+        deployment.lift_quotas()  # Even a store that has not recovered must answer what follows.
+        busy_lost, light_lost = deployment.call_both("release")
+        return {
+            **phases,
+            "probes": len(probes),
+            "failed_probes": Counter(filter(None, probes)),
+            "elections": store.terms() - terms,
+            "lost": None if busy_lost is None else {"busy": busy_lost, "light": light_lost},
+            "memory_mb": memory,
+        }
+
+    def _offer(self, capacity: float, plan: Sequence[tuple[float, float]]) -> list[dict[str, Any]]:
+        """Run both clients through phases, each given as a multiple of the capacity and a time."""
+        busy, light = self._deployment.busy, self._deployment.light
+        light_rate = min(LIGHT_PER_SECOND, LIGHT_FACTOR_MAX * capacity)
+        with CpuWatch(lambda: {**self._deployment.servers, "generator": busy.pid}) as cpu:
+            begin = time.time() + START_SECONDS
+            light.start("offer", begin, [Phase(light_rate, seconds) for _, seconds in plan])
+            busy.start("offer", begin, [Phase(by * capacity, seconds) for by, seconds in plan])
+            tallies = zip(plan, busy.result(), light.result(), strict=True)
+        phases = []
+        for (factor, seconds), of_busy, of_light in tallies:
+            phase = summarize(Tally(**of_busy), Tally(**of_light), capacity, seconds)
+            used = cpu.between(begin, begin + seconds)
+            cores = {name: total / seconds for name, total in used.items()}
+            phases.append({"factor": factor, **phase, "cores": cores})
+            begin += seconds
+        return phases
+
+    def _drain(self) -> None:
+        """Let the servers finish their backlog without the quota, so the next load starts clean."""
+        deployment = self._deployment
+        deployment.lift_quotas()
+        deployment.call_both("reset")
+        deadline = time.monotonic() + DRAIN_SECONDS_MAX
+        while time.monotonic() < deadline:
+            before = sum(map(cpu_seconds, deployment.servers.values()))
+            time.sleep(IDLE_SAMPLE_SECONDS)
+            used = sum(map(cpu_seconds, deployment.servers.values())) - before
+            if used < IDLE_CORES * IDLE_SAMPLE_SECONDS:
+                break
+        deployment.restore_quotas()
+
+
+def summarize(busy: Tally, light: Tally, capacity: float, seconds: float) -> dict[str, Any]:
+    """Return a phase's figures. `offered`, `attempts` and `useful` are multiples of `capacity`."""
+    full = capacity * seconds
+    return {
+        "offered": sum(busy.arrivals) / full,
+        "attempts": busy.attempts / full,
+        "useful": busy.completed / full,
+        "succeeded": sum(busy.successes) / max(1, sum(busy.arrivals)),
+        "errors": busy.errors,
+        "successes_by_second": [
+            sum(busy.successes[first : first + BUCKETS_PER_SECOND])
+            for first in range(0, len(busy.successes), BUCKETS_PER_SECOND)
+        ],
+        "recovery_seconds": recovery_seconds(busy),
+        "generator_lag_seconds": busy.lag_seconds,
+        "light_succeeded": sum(light.successes) / max(1, sum(light.arrivals)),
+        "light_errors": light.errors,
+    }
+
+
+def _print_phase(name: str, phase: dict[str, Any]) -> None:
+    cores = ", ".join(f"{process} {used:.0%}" for process, used in phase["cores"].items())
+    print(
+        f"  {name}: offered {phase['offered']:.2f}x, attempts {phase['attempts']:.2f}x, "
+        f"useful {phase['useful']:.2f}x, errors {phase['errors']}\n"
+        f"    successes by second of arrival: {phase['successes_by_second']}\n"
+        f"    light client: {phase['light_succeeded']:.1%}, errors {phase['light_errors']}\n"
+        f"    CPU: {cores}; generator lag {phase['generator_lag_seconds']:.2f} s",
+        flush=True,
+    )
