@@ -350,7 +350,14 @@ class SimNode:
         self.healer, removal = maintenance.healer, maintenance.replica_removal
         self.healer.start()
         removal.start()
-        self._closers = [self.healer.close, removal.close, maintenance.verifier.close, space.close]
+        maintenance.slow_disk.start()
+        self._closers = [
+            self.healer.close,
+            maintenance.slow_disk.close,
+            removal.close,
+            maintenance.verifier.close,
+            space.close,
+        ]
 
     def serve_admin(self, boot: int, rng: Random) -> None:
         """Serve the admin RPCs until this process ends, replacing any earlier handlers."""

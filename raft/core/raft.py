@@ -449,6 +449,10 @@ class Raft(RaftStatus):
             raise NotLeader()
         self._leader.start_transfer(to)
 
+    def tolerate_disk_stall(self, until: float) -> None:
+        """Keep leading despite a stalled disk until this time, because the peers' stall too."""
+        self._state.stall_tolerated_until = until
+
     def on_persisted(self, index: Index, term: Term) -> None:
         """Report that the save ending at (index, term) is durable.
 

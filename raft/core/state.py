@@ -49,6 +49,7 @@ class State:
         vote_hold: Keeps this replica from voting and campaigning after it granted a read lease.
         slow_disk_at: The last time that this replica, as leader, found its disk to be the
             bottleneck.
+        stall_tolerated_until: Until this time, a stalled disk does not end its leadership.
         installing: The snapshot that is replacing the state and log, until `on_persisted` reports
             it durable.
         apply_throttled: Whether at most one page of emitted entries may be unapplied.
@@ -85,6 +86,7 @@ class State:
         "send_snapshot",
         "shared_timeout",
         "slow_disk_at",
+        "stall_tolerated_until",
         "term",
         "vote",
         "vote_hold",
@@ -119,6 +121,7 @@ class State:
         self.failover: Failover | None = None
         self.last_leader_term = self.term  # the last term with a known leader
         self.slow_disk_at = -NEVER
+        self.stall_tolerated_until = -NEVER
         self.installing: SnapshotMeta | None = None
         self.leader_match = EntryId(Index(0), Term(0))
         self.apply_throttled = False

@@ -87,6 +87,11 @@ class RaftStatus:
         return self._state.slow_disk_at
 
     @property
+    def stall_tolerated_until(self) -> float:
+        """The time that was last passed to `Raft.tolerate_disk_stall`."""
+        return self._state.stall_tolerated_until
+
+    @property
     def is_removed(self) -> bool:
         """Whether this replica's removal is committed. This is final, because IDs are not reused.
 

@@ -143,6 +143,7 @@ class LogStore:
         self._write_number = write_number
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
         """Maps the future of each unfinished save to the sync that it waits for."""
+        self._next_sync: asyncio.Future[asyncio.Future[None]] | None = None
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be durable yet
         self._dropped_ranges = read_dropped_ranges(disk)
         self._format_marker = marker_of(disk.get(IDENTITY_KEY) or bytes(5))
@@ -658,6 +659,23 @@ class LogStore:
         if hi >= group.unswept:
             group.swept = group.unswept = group.first
 
+    @property
+    def running_sync(self) -> "asyncio.Future[None] | None":
+        """The oldest sync that has not finished, or None. Do not cancel it."""
+        for sync in self._outstanding.values():
+            if not sync.done():
+                return sync
+        return None
+
+    def next_sync(self) -> "asyncio.Future[asyncio.Future[None]]":
+        """Return a future for the next sync that is requested. Only the last caller gets it."""
+        self._next_sync = asyncio.get_running_loop().create_future()
+        return self._next_sync
+
+    def probe(self) -> None:
+        """Request a sync that changes no log, so that the disk can be timed."""
+        self._sync(None, [], None)
+
     def _sync(
         self,
         group: GroupLog | None,
@@ -673,6 +691,8 @@ class LogStore:
         synced = self._outstanding[done] = self._disk.sync(rows)
         save = _Save(self._write_number, group, hard_state, entries, dropped, done)
         synced.add_done_callback(partial(self._on_synced, save))
+        if self._next_sync is not None and not self._next_sync.done():
+            self._next_sync.set_result(synced)
         return done
 
     def _on_synced(self, save: "_Save", synced: "asyncio.Future[None]") -> None:

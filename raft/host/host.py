@@ -10,7 +10,7 @@ hosts.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import floor
@@ -32,6 +32,7 @@ from raft.errors import BadMessage, DataUnusable
 from raft.host.background import start_supervised_task
 from raft.host.catch_up_guard import CatchUpGuard
 from raft.host.deadlines import NEVER, DeadlineQueue
+from raft.host.disk_monitor import DiskMonitor
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
 from raft.host.log_retention import LogRetention
@@ -72,7 +73,7 @@ frames are counted as "malformed".
 SENDER_MISMATCH: Final = "said in another node's name"
 APPLY_STALL_SECONDS_MAX: Final = 5.0
 """The node transfers its leaderships if backpressure from the data disk has blocked all applies for
-this long.
+this long, except in groups whose other replicas stall too (`Raft.tolerate_disk_stall`).
 """
 HOUSEKEEPING_SECONDS: Final = 0.5
 GC_SECONDS_MAX: Final = 0.05
@@ -175,6 +176,7 @@ class Host:
         self._loop = asyncio.get_running_loop()
         self.log_retention = LogRetention(log_store, self._loop.time)
         self.catch_up = CatchUpGuard(self._flush_and_trim)
+        self.disk_monitor = DiskMonitor(log_store, data_disk, self.has_disk_space)
         self._due: dict[Replica, None] = {}  # ordered set of replicas with pending work
         self._turn_scheduled = False
         self._applying: dict[Replica, None] = {}  # ordered set of replicas with entries to apply
@@ -547,7 +549,8 @@ class Host:
     def _check_stall(self, backpressure: "asyncio.Future[None]") -> None:
         """Transfer leaderships if applies are still blocked, because clients get no responses."""
         if not (self._closed or backpressure.done()):
-            self.transfer_leaderships()
+            now, replicas = self._loop.time(), self.replicas.values()
+            self._transfer([one for one in replicas if now >= one.core.stall_tolerated_until], ())
             self._loop.call_later(APPLY_STALL_SECONDS_MAX, self._check_stall, backpressure)
 
     def _apply_turn(self) -> None:
@@ -742,10 +745,13 @@ class Host:
         Args:
             avoid: Nodes to choose only if no other node could take over immediately.
         """
+        self._transfer(self.replicas.values(), avoid)
+
+    def _transfer(self, replicas: Iterable[Replica], avoid: Collection[str]) -> None:
         now = self._loop.time()
         led = [
             replica
-            for replica in self.replicas.values()
+            for replica in replicas
             if replica.is_leader and replica.core.transfer_target == NO_REPLICA
         ]
         candidates = [(replica, replica.core.successors(now)) for replica in led]

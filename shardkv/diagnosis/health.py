@@ -29,6 +29,7 @@ from shardkv.diagnosis.replication import (
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HealthReport,
+    NodeHealth,
     NodeStatus,
     ReplicaStatus,
     Statuses,
@@ -191,11 +192,24 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
     elif health is not None and not health.has_disk_space:
         text = f"{node} is short of disk space for the data that it receives"
         yield Finding(Kind.DISK_FULL, ERROR if status.replicas else WARNING, text, node)
-    if health is not None and not health.is_disk_fast:
-        yield Finding(Kind.DISK_SLOW, WARNING, f"{node} has a slow disk", node)
+    yield from _performance(node, observed.progress.get(node, NodeProgress()), health)
     if health is not None and health.health != "alive":
         text = f"the controller's leader gets no response from {node}"
         yield Finding(Kind.LINK_BROKEN, WARNING, text, node)
+
+
+def _performance(node: str, progress: NodeProgress, health: NodeHealth | None) -> Iterator[Finding]:
+    """Report why a node is slow.
+
+    These are only warnings. The node still serves, and taking it out of service would put its load
+    on the others.
+    """
+    if progress.disk.slow_ms:
+        text = f"{node} has a slow disk: most fsyncs take over {progress.disk.slow_ms} ms"
+        yield Finding(Kind.DISK_SLOW, WARNING, text, node)
+    elif health is not None and not health.is_disk_fast:
+        text = f"{node} has had a slow disk within the last minute"
+        yield Finding(Kind.DISK_SLOW, WARNING, text, node)
 
 
 def _replica(

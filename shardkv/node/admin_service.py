@@ -30,6 +30,7 @@ from raft.types import (
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.replica_moves import quorum_risk
+from shardkv.cluster.healing.slow_disks import disk_speed
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin
@@ -412,7 +413,9 @@ def node_progress(host: Host) -> NodeProgress:
     """Return the evidence for the health diagnosis that `NodeStatus` lacks."""
     led = [replica for replica in host.replicas.values() if replica.is_leader]
     waits = [(replica.gid, int(1000 * replica.measure_log_wait())) for replica in led]
-    return NodeProgress(int(host.has_disk_space()), tuple(waits))
+    return NodeProgress(
+        int(host.has_disk_space()), tuple(waits), disk=disk_speed(host.disk_monitor)
+    )
 
 
 def membership_of(id: ReplicaId, replica: Replica) -> str:

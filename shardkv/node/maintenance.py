@@ -14,6 +14,7 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.cluster.healing.peer_links import serve_peer_checks
+from shardkv.cluster.healing.slow_disks import SlowDiskHandover
 from shardkv.cluster.verify.service import VerifyService
 from shardkv.group.statemachine.rows import ABSENT_RECORD
 from shardkv.node.assembly import GroupServices
@@ -24,9 +25,9 @@ from shardkv.protocol.placement import GroupSize
 class Maintenance:
     """The services that verify, replace and delete replicas.
 
-    The constructor registers their RPC handlers but starts no task. The owner starts `healer` and
-    `replica_removal` and closes all three services, because its other startup and shutdown steps
-    run in between.
+    The constructor registers their RPC handlers but starts no task. The owner starts all services
+    but `verifier` and closes all of them, because its other startup and shutdown steps run in
+    between.
 
     Args:
         transport, peer_transport: The transports of the client port and the peer port.
@@ -36,6 +37,7 @@ class Maintenance:
     Attributes:
         verifier: Answers the RPCs that compare the replicas of a group.
         healer: Answers heartbeats, and repairs the cluster while this node leads the controller.
+        slow_disk: Hands over this node's leaderships if its disk is slow.
         replica_removal: Deletes local replicas that were removed from their groups.
     """
 
@@ -55,11 +57,12 @@ class Maintenance:
         serve_peer_checks(host.node, transport, peer_transport, lambda: assembly.feed.view)
         self.verifier = VerifyService(host, retire, rng)
         self.verifier.serve(transport)
+        self.slow_disk = SlowDiskHandover(host, transport, lambda: assembly.feed.view)
         self.healer = Healer(
             host,
             transport,
             view=lambda: assembly.feed.view,
-            own=lambda: self._with_shards(own()),
+            own=lambda: self._with_shards(own())._replace(outpaced_at=self.slow_disk.outpaced_at),
             moving=lambda gid: bool(assembly.migrating_shards(GroupId(gid))),
             controller=assembly.client,
             policy=policy,

@@ -506,7 +506,7 @@ class NodeHeartbeat(NamedTuple):
     boot: int  # random ID that changes whenever the process starts
     running: int  # 0 if it is stopping; 2 if it has just restarted and should not lead yet
     has_disk_space: int  # 0 if its free disk space is below the watermark
-    is_disk_fast: int  # 0 if its disk has recently stalled a group
+    is_disk_fast: int  # 0 if its disk was recently much slower than a peer's
     replicas: tuple[tuple[int, int], ...]  # (gid, replica ID) of each running replica
     led: tuple[LedGroup, ...]
 

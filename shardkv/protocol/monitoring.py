@@ -29,6 +29,17 @@ class Moves(NamedTuple):
     incoming: tuple[tuple[int, int, int], ...] = ()  # (gid, *`InflowMeter.measure`)
 
 
+class DiskSpeed(NamedTuple):
+    """A node's measurements of its disk, as defined in `raft/host/disk_monitor.py`."""
+
+    is_reported: int = 0  # 0 from versions up to 0.7.0
+    slow_ms: int = 0  # a lower bound on the latency of a sync if the disk is slow; otherwise 0
+    latency_ms: int = 0  # a pessimistic estimate of the latency of the next sync
+    wait_ms: int = 0  # how long the current sync or backpressure has lasted
+    has_stalled: int = 0  # 1 if the disk has stalled within the last minute
+    was_slow: int = 0  # 1 if it has been slow within the last minute
+
+
 class NodeProgress(NamedTuple):
     """The reply to `PROGRESS` and `SET_MOVE_BUDGET`."""
 
@@ -36,6 +47,7 @@ class NodeProgress(NamedTuple):
     waiting_ms: tuple[tuple[int, int], ...] = ()  # (gid, `Replica.measure_log_wait`) per led group
     siblings: tuple[str, ...] = ()  # the nodes that the same `shardkv auto --processes` runs
     moves: Moves = Moves()
+    disk: DiskSpeed = DiskSpeed()
 
 
 class Probed(NamedTuple):

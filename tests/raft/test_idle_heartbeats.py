@@ -300,6 +300,7 @@ STIRRING: dict[str, Callable[[QuiescentRaft], object]] = {
     "leased_read_index": lambda r: r.leased_read_index(),
     "change_members": lambda r: r.change_members(remove=[N3]),
     "transfer_leadership": lambda r: r.transfer_leadership(N2),
+    "tolerate_disk_stall": lambda r: r.tolerate_disk_stall(r._now),
     "on_persisted": lambda r: r.on_persisted(Index(1), T1),
     "applied_to": lambda r: r.applied_to(Index(1)),
     "throttle_apply": lambda r: r.throttle_apply(on=True),

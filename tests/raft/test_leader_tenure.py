@@ -180,6 +180,18 @@ def test_leader_stays_while_its_followers_were_recently_about_as_slow() -> None:
     assert (leader.role, leader.transfer_target) == (Role.LEADER, NO_REPLICA)
 
 
+def test_leader_tolerates_a_stalled_disk_for_exactly_as_long_as_it_is_told_to() -> None:
+    leader = new_leader()
+    stall_disk(leader, 2, 3)
+    leader.tolerate_disk_stall(STALLED + 2 * BEAT)
+
+    run_until(leader, STALLED + BEAT)
+    assert (leader.role, leader.transfer_target) == (Role.LEADER, NO_REPLICA)
+    assert leader.slow_disk_at < ELECTED
+    run_until(leader, leader.stall_tolerated_until)
+    assert leader.role is Role.FOLLOWER
+
+
 def test_slow_disk_does_not_redirect_a_requested_transfer() -> None:
     leader = new_leader()
     stall_disk(leader, 2, 3)

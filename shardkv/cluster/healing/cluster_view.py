@@ -91,7 +91,7 @@ class NodeView(NamedTuple):
     silent_seconds: float  # continuous time without a response; 0 if the node responded
     replicas: tuple[tuple[int, int], ...] = ()  # the (group ID, replica ID) pairs it reports
     has_disk_space: bool = True  # it is above the watermark, and its replicas can catch up
-    is_disk_fast: bool = True  # its disk has not stalled a group recently
+    is_disk_fast: bool = True  # its disk has not recently been much slower than a peer's
     running: bool = True  # False while it is starting or stopping
     backoff_over: bool = True  # False during the backoff after a restart
     avoided: bool = False  # creating a replica on it failed recently

@@ -39,7 +39,7 @@ _VERSIONS: Final[tuple[tuple[str, type[StorageHeartbeat | FullHeartbeat | NodeHe
     (BEAT, NodeHeartbeat),
 )
 SLOW_DISK_SECONDS: Final = 60.0
-"""How long a node receives no leadership transfers after its disk stalled a group that it led."""
+"""How long a node receives no leadership transfers after its disk was slower than a peer's."""
 
 
 RESTART_BACKOFF_SECONDS: Final = 20.0
@@ -70,6 +70,7 @@ class LocalNodeState(NamedTuple):
     volume: Volume = EMPTY_VOLUME
     sizes: tuple[GroupSize, ...] = ()  # of the data groups that the node leads
     unused: tuple[int, ...] = ()  # the unjoined groups whose replica has never held a shard
+    outpaced_at: float = float("-inf")  # see `SlowDiskHandover`
 
 
 class Heartbeat(NamedTuple):
@@ -157,7 +158,7 @@ def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool
     """Build a heartbeat from local state."""
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]
-    slow_at = max((replica.core.slow_disk_at for replica in replicas), default=float("-inf"))
+    slow_at = max([own.outpaced_at, *(replica.core.slow_disk_at for replica in replicas)])
     return NodeHeartbeat(
         str(host.node),
         own.boot,

@@ -1106,3 +1106,22 @@ def test_votes_are_stored_per_group() -> None:
         assert store.record(G2).replica == ReplicaId(2)
 
     run(main())
+
+
+def test_syncs_can_be_observed_and_a_probe_changes_no_log() -> None:
+    async def main() -> None:
+        storage = Storage()
+        store = await one_group(storage, "1 1 2")
+        before, started = loaded(store), store.next_sync()
+        assert (store.running_sync, started.done()) == (None, False)
+
+        store.probe()
+        store.probe()
+
+        sync = store.running_sync
+        assert started.result() is sync
+        await sync
+        assert store.running_sync is None, "the second probe shared the fsync"
+        assert loaded(await storage.crash(store)) == before
+
+    run(main())
