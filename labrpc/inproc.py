@@ -7,6 +7,7 @@ is delivered in the next event loop iteration. Nothing is lost, reordered or del
 import asyncio
 import logging
 
+from labrpc.calls import CALLER, Caller, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
@@ -34,7 +35,10 @@ class InprocTransport:
             raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if timeout <= 0:
             raise Unreachable("deadline exceeded before the call was made")
-        task = self._loop.create_task(self._handle(method, handler, body))
+        now = self._loop.time()
+        timeout = useful_seconds(method, timeout, now)
+        described = describe_caller(self, method, now + timeout)
+        task = self._loop.create_task(self._handle(method, handler, body, described))
         self._running[task] = None
         task.add_done_callback(self._on_task_done)
         caller = asyncio.current_task()
@@ -55,7 +59,10 @@ class InprocTransport:
                 ) from None
             raise
 
-    async def _handle(self, method: str, handler: CallHandler, body: bytes) -> bytes:
+    async def _handle(
+        self, method: str, handler: CallHandler, body: bytes, caller: Caller
+    ) -> bytes:
+        CALLER.set(caller)
         try:
             return await handler(body)
         except Refused:

@@ -88,6 +88,7 @@ if TYPE_CHECKING:
         Overloaded,
         PermissionDenied,
         RequestNameReused,
+        RequestShed,
         ShardKVError,
         StoreInUse,
         TokenExpired,
@@ -194,6 +195,7 @@ __all__ += ["BatchCount", "BatchTooLong", "CheckFailed", "Closed", "DataUnusable
 __all__ += ["Forked", "IdempotencyKeyReused", "IncompatibleCluster", "InvalidArgument"]
 __all__ += ["InvalidCredentials", "KeyEmpty", "KeyTooLong", "LockLost", "LockTimeout", "NotANumber"]
 __all__ += ["NotEnoughReplicas", "NotOneShard", "OutcomeUnknown", "Overloaded", "PermissionDenied"]
+__all__ += ["RequestShed"]
 __all__ += ["ShardKVError", "StoreInUse", "TokenExpired", "TooManyIdempotencyKeys", "TooManyLogins"]
 __all__ += ["TooStale", "TransactionCount", "TransactionTooLong", "TtlOutOfRange"]
 __all__ += ["Unauthenticated", "Unavailable", "ValueTooLong", "VersionMismatch"]

@@ -26,6 +26,7 @@ ShardKVError
 ├── WrongGroup             another group serves the shard; refresh the configuration and retry
 ├── ShardNotReady          the shard is migrating to this group; retry here or at the source
 ├── Overloaded             a capacity limit was reached; retry after `retry_seconds`
+│   └── RequestShed        the cluster is too busy to meet the timeout; also an `Unavailable`
 ├── TooManyIdempotencyKeys the shard is at its limit of idempotency keys; not applied, retry later
 ├── DiskFull               free space on the group's leader, or on most voters, is below the
 │                          watermark; nothing was written; free some space or add nodes
@@ -526,6 +527,13 @@ class TooStale(ShardKVError):
             "responding"
         )
         self.max_age, self.age = max_age, age
+
+
+class RequestShed(Overloaded, Unavailable):
+    """An overloaded cluster could not serve the request within its timeout. It had no effect.
+
+    This may be raised before the timeout has passed. Catch it as either of its base classes.
+    """
 
 
 class OutcomeUnknown(ShardKVError):

@@ -57,14 +57,15 @@ DETAILS_MAX: Final = 3 * TRANSACTION_OPERATIONS_MAX
 PAGE_ROWS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 * MIB
 
-# Backpressure: a request beyond these limits is rejected with a retry delay
-NODE_OPERATIONS_MAX: Final = 8192
+# Overload (`labrpc/admission/`)
 RETRY_SECONDS: Final = 0.1
-"""The delay that a client is told to wait before retrying a request rejected for overload."""
-LATE_SECONDS: Final = 1.0
-"""A group rejects new commands while any command has waited this long to be applied.
+"""The delay before a rejected request is retried, unless the node asks for another."""
+BYTES_PER_COST: Final = 2 * KIB
+"""Admission control counts this much data as one more operation."""
+REPORTED_DELAY_SECONDS: Final = 0.13
+"""Clients send less while a node reports more queueing delay than this.
 
-A client retries a frame after about the same time, so a later response would be wasted.
+It is slightly above the node's own target, so that the node always has a frame to start next.
 """
 
 # Sessions: the deduplication state with which a shard applies each request exactly once

@@ -294,10 +294,10 @@ class FaultPoints:
         return respond
 
     def _redirect(self, original: Callable[..., Any]) -> object:
-        async def answer(server: GroupServer, frame: Frame, *, is_full: bool) -> Reply:
+        async def answer(server: GroupServer, frame: Frame, **options: Any) -> Reply:
             if self.fires("ask somebody else"):
                 return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
-            reply: Reply = await original(server, frame, is_full=is_full)
+            reply: Reply = await original(server, frame, **options)
             return reply
 
         return answer

@@ -7,6 +7,7 @@ would add four system calls and several loop iterations to every frame, and TLS 
 import asyncio
 from collections.abc import Collection
 
+from labrpc.calls import CALLER, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc.server.in_flight import ConnectionInFlight, PortClosing, internal_error
 from labrpc.grpc.server.server import GrpcServer
@@ -48,6 +49,9 @@ class LocalFirstTransport:
             port.in_flight.admit(usage, len(body))
         except PortClosing as stopping:
             raise Unreachable(str(stopping)) from None
+        now = asyncio.get_running_loop().time()
+        timeout = useful_seconds(method, timeout, now)
+        CALLER.set(describe_caller(self, method, now + timeout))
         try:
             async with asyncio.timeout(timeout) as limit:
                 return await handler(body)

@@ -37,16 +37,20 @@ class Hello(_message.Message):
     def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ..., upgrade: bool = ..., additional: bool = ..., heartbeats: bool = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "method", "body", "deadline_ms")
+    __slots__ = ("id", "method", "body", "deadline_ms", "priority", "remaining_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     BODY_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_MS_FIELD_NUMBER: _ClassVar[int]
     id: int
     method: str
     body: bytes
     deadline_ms: int
-    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., body: _Optional[bytes] = ..., deadline_ms: _Optional[int] = ...) -> None: ...
+    priority: int
+    remaining_ms: int
+    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., body: _Optional[bytes] = ..., deadline_ms: _Optional[int] = ..., priority: _Optional[int] = ..., remaining_ms: _Optional[int] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("id", "body", "code", "message", "stopping")

@@ -22,6 +22,7 @@ from random import Random
 from typing import Final
 
 from labrpc.address_book import AddressBook
+from labrpc.calls import CALLER, AnnotatedMethod, describe_caller
 from labrpc.errors import AddressInUse, Refused, RpcError, Unknown, Unreachable
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX, CLOSE_GRACE_SECONDS
 from labrpc.sim.chance import RngStreams
@@ -341,11 +342,11 @@ class SimTransport:
             raise Unreachable(f"deadline exceeded before calling {to}")
         counts = self.network.counts
         counts.calls += 1
-        counts.calls_by_method[method] += 1
+        counts.calls_by_method[str(method)] += 1
         counts.call_bytes += len(body)
         if self.before_call is not None:
             self.before_call(method)
-        call = _Call(self, to, method, body)
+        call = _Call(self, to, method, body, timeout)
         self._outgoing[call] = None
         call.send()
         expiry = call.loop.call_later(timeout, call.expire, timeout)
@@ -486,6 +487,7 @@ class SimTransport:
 
     async def _run_handler(self, call: "_Call", handler: CallHandler) -> None:
         outcome: bytes | RpcError
+        CALLER.set(call.described._replace(deadline=call.loop.time() + call.remaining))
         try:
             outcome = await handler(call.body)
             if len(outcome) > BODY_BYTES_MAX:
@@ -509,10 +511,15 @@ class SimTransport:
 class _Call:
     """One request and its response in flight."""
 
-    def __init__(self, caller: SimTransport, to: Address, method: str, body: bytes) -> None:
+    def __init__(
+        self, caller: SimTransport, to: Address, method: str, body: bytes, timeout: float
+    ) -> None:
         self.caller, self.to, self.method, self.body = caller, to, method, body
         self.loop = asyncio.get_running_loop()
         self.response: asyncio.Future[bytes] = self.loop.create_future()
+        self.described = describe_caller(caller.address, method, self.loop.time() + timeout)
+        self.remaining = self.described.deadline - self.loop.time()  # the server's clock differs
+        self._has_timed_out = False
         self.certainly_unsent = False
         """Whether the request was lost in a way that the caller sees as a failure to connect."""
         self._server: SimTransport | None = None
@@ -581,6 +588,7 @@ class _Call:
 
     def expire(self, timeout: float) -> None:
         """Fail the call because it has timed out."""
+        self._has_timed_out = True
         timeout = round(timeout, 3)
         if self.certainly_unsent:
             self.fail(Unreachable(f"could not connect to {self.to} within {timeout} s"))
@@ -592,6 +600,10 @@ class _Call:
             self.fail(outcome)
         elif not self.response.done() and self.caller.alive:
             self.response.set_result(outcome)
+        elif self._has_timed_out and self.caller.alive and isinstance(self.method, AnnotatedMethod):
+            on_late_response = self.method.on_late_response
+            if on_late_response is not None and self.loop.time() < self.method.late_until:
+                on_late_response(outcome)
 
 
 class SimChannel:

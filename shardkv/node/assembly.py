@@ -57,7 +57,6 @@ from shardkv.group.server.usage_service import UsageService
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ABSENT_RECORD, ShardRecord
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import LATE_SECONDS
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
@@ -350,7 +349,7 @@ class GroupServices:
                 await store.flush()
 
     async def _start_controller(self) -> None:
-        rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), wait_seconds_max=LATE_SECONDS)
+        rsm = ReplicatedStateMachine(ControllerMachine(self.nshards))
         replica = await self.host.start_replica(CONTROLLER, rsm)
         if self._closed:
             return

@@ -13,7 +13,8 @@ operation  key of a Get, as an array [key] | bytes of an encoded client command
            | with `kv.3`, also [key, true]: get the key's remaining TTL
            | with `kv.4`, also [key, true, true]: get its value and remaining TTL
 reply      [format, status, config number, leader or nil, [result, ...]], followed, if the frame
-           requested epochs, by the applied index and [epoch of the operation's shard, ...]
+           requested epochs, by the applied index and [epoch of the operation's shard, ...];
+           an overloaded node appends its queueing delay in ms if the call stated a priority
 leader     [node ID, client address or ""]
 result     [code, detail, ...] | [200, version, value or nil] | [101 to 105]
            | [110, reason]: permission denied; the operation was not applied
@@ -145,7 +146,7 @@ class FailureReason(IntEnum):
 
     NOT_LEADER = 101  # definitely not applied through this replica; retry on the leader
     UNKNOWN = 102  # proposed, but this replica cannot tell whether it will be applied
-    BUSY = 103  # not applied: too many proposals are waiting to commit
+    BUSY = 103  # not applied: the node is overloaded
     DISK_FULL = 105  # not applied: free space is below the watermark on the leader or most voters
     REPLY_FULL = 104  # the value of a Get does not fit in this reply; retry immediately
 
@@ -194,7 +195,7 @@ class Status(IntEnum):
     ANSWERED = 0  # the reply has one result per operation
     NOT_LEADER = 1  # `leader` names the node to retry on, if known
     NO_SUCH_GROUP = 2  # this node hosts no replica of the group
-    BUSY = 3  # the node has reached its limit of in-flight operations
+    BUSY = 3  # the node is overloaded, or could not meet the frame's deadline
 
 
 class Leader(NamedTuple):
@@ -237,6 +238,8 @@ class Reply(NamedTuple):
     applied: int = 0
     epochs: tuple[int, ...] = ()
     """The epoch of each operation, or of each part of a transaction, if they were requested."""
+    delay_ms: int = 0
+    """How long overload delayed the frame or, after `BUSY`, when to retry. Otherwise 0."""
 
 
 def encode_frame(
@@ -319,9 +322,19 @@ def _decode_traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
 
 
 def encode_reply(reply: Reply) -> bytes:
-    status, config_number, leader, results, applied, epochs = reply
-    fields = (FORMAT, status, config_number, leader, tuple(map(_encode_result, results)))
-    return pack((*fields, applied, epochs) if epochs else fields)
+    status, config_number, leader, results, applied, epochs, delay_ms = reply
+    fields: tuple[object, ...] = (
+        FORMAT,
+        status,
+        config_number,
+        leader,
+        tuple(map(_encode_result, results)),
+    )
+    if epochs:
+        fields += (applied, epochs)
+    if delay_ms:
+        fields += (delay_ms,)
+    return pack(fields)
 
 
 def decode_reply(body: bytes, epoch_count: int | None = None) -> Reply:
@@ -334,15 +347,14 @@ def decode_reply(body: bytes, epoch_count: int | None = None) -> Reply:
         BadFrame: The body is not a valid reply of this version.
     """
     try:
-        status, config_number, leader, rows, *more = unpack(body, 4, count_max=6)
+        status, config_number, leader, rows, *more = unpack(body, 4, count_max=7)
         if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
             raise BadFrame("a reply must contain a list of results")
         is_plain = type(status) is type(config_number) is int and leader is None and not more
         if is_plain and status == 0 and 0 <= config_number <= INTEGER_MAX:  # the hot path
             results = tuple(map(_decode_result, rows))
-            return _new(Reply, (_STATUSES[0], config_number, None, results, 0, ()))
-        if len(more) not in (0, 2):
-            raise BadFrame("a reply must contain both the applied index and the epochs, or neither")
+            return _new(Reply, (_STATUSES[0], config_number, None, results, 0, (), 0))
+        delay_ms = integer("delay", more.pop(), 1) if len(more) % 2 else 0
         applied, epochs = more or (0, [])
         expected = len(rows) if epoch_count is None else epoch_count
         if type(epochs) is not list or len(epochs) not in (0, expected):
@@ -354,6 +366,7 @@ def decode_reply(body: bytes, epoch_count: int | None = None) -> Reply:
             tuple([_decode_result(row) for row in rows]),
             integer("index", applied),
             tuple([integer("epoch", epoch) for epoch in epochs]),
+            delay_ms,
         )
     except InvalidArgument as error:
         raise BadFrame(str(error)) from None

@@ -152,11 +152,11 @@ def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
     answer = GroupServer.handle_frame
     free_at: dict[GroupServer, float] = {}
 
-    async def broken(self: GroupServer, frame: Frame, *, is_full: bool = False) -> Reply:
+    async def broken(self: GroupServer, frame: Frame, **options) -> Reply:
         now = asyncio.get_running_loop().time()
         free_at[self] = max(free_at.get(self, 0.0), now) + 0.25
         await asyncio.sleep(free_at[self] - now)
-        return await answer(self, frame, is_full=is_full)
+        return await answer(self, frame, **options)
 
     patch.setattr(GroupServer, "handle_frame", broken)
 

@@ -12,10 +12,12 @@ import asyncio
 import itertools
 import logging
 import math
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from labrpc.calls import AnnotatedMethod
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.client.dialer import Stream, StreamKind, StreamLost, StreamOpener
@@ -39,7 +41,7 @@ EXCHANGE: Final = StreamKind(
     lambda message: wire.Answers.FromString(message).hello,
 )
 
-_DEADLINE_MS_MAX: Final = 2**32 - 1
+_DEADLINE_SECONDS_MAX: Final = float((2**32 - 1) // 1000)
 _TRANSFER_INTERVALS_MAX: Final = 20  # enough for the largest message at 64 KiB/s
 _ENVELOPE_BYTES: Final = 32  # approximate overhead of a request besides its method and body
 
@@ -68,6 +70,7 @@ class CallStream:
         self._ids = itertools.count(1)
         self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._unsent: dict[int, _Unsent] = {}  # in order; probes, and a subset of `_pending`
+        self._late: dict[int, Callable[[bytes], None]] = {}  # timed out, but still wanted
         self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._stream: Stream | None = None
@@ -107,7 +110,7 @@ class CallStream:
         self._send_soon()
         if self._task is None:
             self._task = loop.create_task(self._run())
-        timer = loop.call_at(expires, self._expire, request_id, timeout)
+        timer = loop.call_at(expires, self._expire, request_id, method, timeout)
         try:
             return await future
         except asyncio.CancelledError:
@@ -151,13 +154,17 @@ class CallStream:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def _expire(self, request_id: int, timeout: float) -> None:
+    def _expire(self, request_id: int, method: str, timeout: float) -> None:
         if request_id in self._unsent:
             error: RpcError = Unreachable(
                 f"could not connect to {self._address} within {timeout:g} s"
             )
         else:
             error = Unknown(f"no response from {self._address} within {timeout:g} s")
+            if isinstance(method, AnnotatedMethod) and method.on_late_response is not None:
+                self._late[request_id] = method.on_late_response
+                loop = asyncio.get_running_loop()
+                loop.call_at(method.late_until, self._late.pop, request_id, None)
         self._fail(request_id, error)
 
     def _fail(self, request_id: int, error: RpcError) -> None:
@@ -263,17 +270,17 @@ class CallStream:
         size = 0
         for request_id, (method, body, cost, expires) in self._unsent.items():
             size += cost
-            left_ms = min(max(1, math.ceil((expires - now) * 1000)), _DEADLINE_MS_MAX)
             if size >= LARGE_BYTES:
                 if not batch and len(body) >= LARGE_BYTES:
                     del self._unsent[request_id]
-                    request = wire.Request(id=request_id, method=method, deadline_ms=left_ms)
+                    request = wire.Request(id=request_id, method=method)
+                    _set_deadlines(request, method, expires, now)
                     return body, large_head(REQUESTS, request, REQUEST_BODY, len(body))
                 if batch and size > BATCH_BYTES_MAX:
                     break
             if len(batch) >= BATCH_ITEMS_MAX:
                 break
-            batch.add(id=request_id, method=method, body=body, deadline_ms=left_ms)
+            _set_deadlines(batch.add(id=request_id, method=method, body=body), method, expires, now)
         for request in batch:
             del self._unsent[request.id]
         return message.SerializeToString(), b""
@@ -291,11 +298,30 @@ class CallStream:
                 f"received a response to request {request_id}, which was not sent"
             )
         future = self._pending.pop(request_id, None)
-        if future is None or future.done():
-            return  # the caller has timed out or was canceled
+        if future is None or future.done():  # the caller has timed out or was canceled
+            on_late_response = self._late.pop(request_id, None)
+            if on_late_response is not None and not answer.code and not answer.stopping:
+                asyncio.get_running_loop().call_soon(on_late_response, answer.body)
+            return
         if answer.stopping:
             future.set_exception(Unreachable(f"{self._address}: {answer.message}"))
         elif answer.code:
             future.set_exception(Refused(answer.code, answer.message))
         else:
             future.set_result(answer.body)
+
+
+def _set_deadlines(request: wire.Request, method: str, expires: float, now: float) -> None:
+    """Tell the server how much time remains for a call that is sent at `now`."""
+    if isinstance(method, AnnotatedMethod):
+        request.priority = method.priority
+        request.remaining_ms = _milliseconds(method.deadline - now)
+        if method.late_until > expires:
+            expires = method.late_until
+    request.deadline_ms = _milliseconds(expires - now) or 1
+
+
+def _milliseconds(seconds: float) -> int:
+    if seconds > _DEADLINE_SECONDS_MAX:
+        seconds = _DEADLINE_SECONDS_MAX
+    return math.ceil(seconds * 1000) if seconds > 0 else 0

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import grpc.aio
 
+from labrpc.calls import CALLER, NORMAL, Caller
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import run_then_cancel
@@ -158,7 +159,13 @@ class ServerStream:
             policy: The policy that authorized the request.
         """
         loop = self._loop
-        expires = loop.time() + request.deadline_ms / 1000
+        now = loop.time()
+        expires = now + request.deadline_ms / 1000
+        if priority := request.priority:
+            caller = self._usage, now + request.remaining_ms / 1000, priority, True
+        else:
+            caller = self._usage, expires, NORMAL, False
+        CALLER.set(tuple.__new__(Caller, caller))  # half the cost of the constructor
         queued = False
         try:
             try:

@@ -2,13 +2,21 @@
 
 The link sends to the leader that the client last heard of (`leaders.py`). It follows the leader
 hint in a rejection, and tries the next member after a timeout. A failure triggers a backoff with
-full jitter, unless another leader is known.
+full jitter, unless another leader is known. A frame that times out is resent, but its reply is
+still accepted, so a group that is slower than the timeout makes progress.
+
+Under overload, `throttle.py` limits what is in flight, and `backlog.py` chooses among the rest.
+Control operations then get frames of their own, which neither of them delays.
 """
 
+from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
+from math import inf
 from random import Random
 from typing import Final, NamedTuple
 
+from labrpc.calls import CONTROL
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable, with_address
 from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
@@ -21,8 +29,9 @@ from shardkv.client.engine.attempt_timeout import (
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.shared_state import SharedState
+from shardkv.client.engine.throttle import Throttle
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
-from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
+from shardkv.limits import BYTES_PER_COST, FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -32,6 +41,8 @@ from shardkv.protocol.kv import (
     Reply,
     Result,
     Status,
+    TtlResult,
+    TtlRow,
     decode_reply,
     encode_frame,
 )
@@ -66,6 +77,8 @@ DISK_FULL_WAIT_SECONDS: Final = 3.0
 """How long a write waits for leadership to move off a full disk before it fails."""
 FRAMES_MAX: Final = 8
 """Maximum number of frames that one link has in flight."""
+URGENT_FRAMES_MAX: Final = 2
+"""Maximum number of additional frames for control operations that overtake a backlog."""
 LARGE_REPLY_FRAMES_MAX: Final = 2
 """The limit on frames in flight when values are so large that a reply holds only a few.
 
@@ -87,6 +100,7 @@ A group replaces a dead leader process within that time (`raft/core/failover.py`
 backoff from the start would cause most of the outage.
 """
 _ANSWERED: Final = Status.ANSWERED  # Enum lookups are slow.
+_BUSY: Final = FailureReason.BUSY
 _REDIRECTS_MAX: Final = 3
 _NOT_APPLIED: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
 """Status codes that guarantee that the request had no effect. INTERNAL does not."""
@@ -101,6 +115,8 @@ class Attempt(NamedTuple):
     frame_bytes: int
     outcome: Reply | RpcError | BadFrame
     seconds: float
+    load: int = 1
+    """The cost in flight when the frame was sent, including its own."""
 
 
 class LeaderLink(Link[Pending]):
@@ -139,6 +155,11 @@ class LeaderLink(Link[Pending]):
         self._gather_iterations = 0
         self._payload_limit = PAYLOAD_BYTES_MAX
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
+        self._throttle = Throttle()
+        self._urgent_frames = 0
+        self._replied_at = -inf
+        self._last_latency = 0.0
+        self._steady_latency = 0.0  # The lower latency of the last two replies.
 
     @property
     def members(self) -> Sequence[Address]:
@@ -146,8 +167,29 @@ class LeaderLink(Link[Pending]):
         return self._members
 
     def ready_leader(self) -> Address | None:
-        """Return the leader, or None if it is unknown or the link is backing off."""
-        return self._leaders.known.get(self.gid) if self._backoff_timer is None else None
+        """Return the leader, or None if it is unknown or the link is backing off or throttled."""
+        if self._backoff_timer is not None or self._throttle.is_active:
+            return None
+        return self._leaders.known.get(self.gid)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the leader is responding, but has asked for less work."""
+        is_recent = self._loop.time() - self._replied_at < CALL_SECONDS_MAX
+        return self._throttle.is_active and is_recent
+
+    def enqueue(self, pending: Pending) -> None:
+        if (pending.priority == CONTROL or pending.key is None) and self._has_backlog():
+            if pending.priority == CONTROL:
+                self._urgent.append(pending)
+            else:  # It opens a session, for which many writes are waiting.
+                self._queue.appendleft(pending)
+            self._schedule_flush()
+        else:
+            Link.enqueue(self, pending)
+
+    def _has_backlog(self) -> bool:
+        return self._throttle.is_active or len(self._queue) >= FRAME_OPERATIONS
 
     def may_be_slow(self, size: int) -> bool:
         """Return whether an operation of this size may not arrive within an ordinary timeout."""
@@ -167,6 +209,8 @@ class LeaderLink(Link[Pending]):
 
     def _flush(self) -> None:
         self._flushing = False
+        if self._urgent:
+            self._flush_urgent()
         if self._queue and self._queue[-1].expects_more and self._is_gathering():
             self._schedule_flush()
             return
@@ -176,6 +220,26 @@ class LeaderLink(Link[Pending]):
                 self._frames += 1
                 to = self._leaders.known.get(self.gid) or self._member_in_turn()
                 self._send(to, self._exchange(to, batch))
+                if self._queue and self._throttle.is_limiting:
+                    self._schedule_flush()  # The frame's cost is known once its task has started.
+                    return
+
+    def _flush_urgent(self) -> None:
+        """Send the control operations that overtake the backlog."""
+        if self._backoff_timer is not None or not self._members:
+            return
+        while self._urgent and self._urgent_frames < URGENT_FRAMES_MAX:
+            if batch := self._dequeue(self._urgent, self._batch_limit):
+                self._frames += 1
+                self._urgent_frames += 1
+                to = self._leaders.known.get(self.gid) or self._member_in_turn()
+                self._send(to, self._exchange_urgent(to, batch))
+
+    async def _exchange_urgent(self, to: Address, batch: list[Pending]) -> None:
+        try:
+            await LeaderLink._exchange(self, to, batch)
+        finally:
+            self._urgent_frames -= 1
 
     def _is_gathering(self) -> bool:
         """Return whether an idle link should let the event loop poll its sockets once more.
@@ -196,20 +260,48 @@ class LeaderLink(Link[Pending]):
         frames_max = LARGE_REPLY_FRAMES_MAX if large_replies else FRAMES_MAX
         if self._backoff_timer is not None or not self._members or self._frames >= frames_max:
             return False
+        throttle = self._throttle
+        if throttle.in_flight and not throttle.has_capacity:
+            return False
+        if throttle.is_active:
+            if not self._is_due(throttle.paused_until - self._last_sent):
+                return False
+            if len(self._queue) >= throttle.frame_cost_max:
+                return True
         return self._frames == 0 or large_replies or self._can_pipeline()
 
     def _next_batch(self) -> list[Pending]:
+        count = self._batch_limit
+        if self._throttle.is_active:
+            cost_each = 1 + self._queue[0].size / BYTES_PER_COST
+            count = max(1, min(count, round(self._throttle.frame_cost_max / cost_each)))
+        self._prepare_backlog(count)
+        return self._dequeue(self._queue, count)
+
+    def _dequeue(self, queue: deque[Pending], count: int) -> list[Pending]:
+        """Remove up to `count` operations that fit in one frame."""
         batch: list[Pending] = []
         bytes_left = self._payload_limit
-        while self._queue and len(batch) < self._batch_limit:
-            pending = self._queue[0]
+        while queue and len(batch) < count:
+            pending = queue[0]
             if not pending.future.done():  # Skip operations that were abandoned while queued.
                 if batch and pending.size > bytes_left:
                     break
                 bytes_left -= pending.size
                 batch.append(pending)
-            self._queue.popleft()
+            queue.popleft()
         return batch
+
+    def _requeue(self, batch: Sequence[Pending]) -> None:
+        super()._requeue(batch)
+        if self._has_backlog():
+            self._promote_control_operations(len(batch))
+
+    def _promote_control_operations(self, count: int) -> None:
+        """Let the control operations among the first `count` queued ones overtake the others."""
+        head = [self._queue.popleft() for _ in range(min(count, len(self._queue)))]
+        self._urgent.extend([pending for pending in head if pending.priority == CONTROL])
+        self._queue.extendleft([pending for pending in head[::-1] if pending.priority != CONTROL])
 
     def _on_frame_done(self, to: Address) -> None:
         self._frames -= 1
@@ -239,18 +331,53 @@ class LeaderLink(Link[Pending]):
             pending.send_count += 1
             pending.in_flight = True
         started = self._loop.time()
+        cost = len(batch) + len(frame) // BYTES_PER_COST
+        load = self._throttle.in_flight = self._throttle.in_flight + cost
+        on_late_reply = partial(self._on_late_reply, to, batch, started)
+        method = self._annotate(self.method, batch, on_late_reply)
         outcome: Reply | RpcError | BadFrame
         try:
-            body = await self._call(to, frame, batch, self.reply_timeout(batch, len(frame)))
+            body = await self._call(to, method, frame, batch, self.reply_timeout(batch, len(frame)))
             outcome = self.decode(batch, body)
         except (RpcError, BadFrame) as error:
             # A reference cycle would keep the stack frame alive.
             outcome = error.with_traceback(None)
         finally:
             self._in_flight -= len(batch)
+            self._throttle.in_flight -= cost
             for pending in batch:
                 pending.in_flight = False
-        self.handle_attempt(batch, Attempt(to, len(frame), outcome, self._loop.time() - started))
+        attempt = to, len(frame), outcome, self._loop.time() - started, load
+        self.handle_attempt(batch, tuple.__new__(Attempt, attempt))
+
+    def _on_late_reply(
+        self, to: Address, batch: list[Pending], started: float, body: bytes
+    ) -> None:
+        """Deliver the final results of a frame that has timed out, unless a retry was faster.
+
+        A write's attempts share its sequence number, so all get the same result. A read was served
+        after its call began, and the call has not returned yet. Other results are ignored, because
+        they would only cause a retry, and the timeout has already done that.
+        """
+        try:
+            reply = self.decode(batch, body)
+        except BadFrame:
+            return  # The operations have already been retried.
+        final = [at for at, result in enumerate(reply.results) if _is_final(result)]
+        if not final:
+            return
+        self._record_reply_time(self._loop.time() - started)
+        self._leaders.known.setdefault(self.gid, to)
+        self.update_read_sessions(batch, reply)
+        for at in final:
+            if not batch[at].future.done():
+                self._on_result(self.gid, batch[at], reply.results[at])
+
+    def _record_reply_time(self, latency: float) -> None:
+        """Let the next frames wait long enough, so that a slow group gets no duplicates."""
+        self._attempt_timeout = max(CALL_SECONDS, 2 * latency)
+        self._steady_latency = min(latency, self._last_latency)
+        self._last_latency = latency
 
     # Any thread may call the next four methods, which change nothing in the link.
 
@@ -270,7 +397,8 @@ class LeaderLink(Link[Pending]):
                 seconds = pending.attempt_timeout
         if seconds <= CALL_SECONDS:
             return seconds
-        return min(seconds, self._slow_link_timeout(batch, frame_bytes))
+        limit = max(self._slow_link_timeout(batch, frame_bytes), 2 * self._steady_latency)
+        return min(seconds, limit)
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Decode the reply to a batch, or raise `BadFrame`."""
@@ -292,6 +420,7 @@ class LeaderLink(Link[Pending]):
             self._any_responded = True
             if attempt.frame_bytes >= LARGE_FRAME_BYTES:
                 self._seconds_per_byte = attempt.seconds / attempt.frame_bytes
+            self._update_throttle(batch, outcome, attempt)
             self._on_reply(to, batch, outcome, attempt.seconds)
         elif isinstance(outcome, Refused):
             self._any_responded = True
@@ -307,8 +436,26 @@ class LeaderLink(Link[Pending]):
                 self._on_no_reply(batch, attempt.frame_bytes, attempt.seconds)
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
                     self._quick_retries = QUICK_RETRIES
+                    self._throttle.spend_retry_token()
             self._requeue(batch)
             self._rotate_member(to)
+
+    def _update_throttle(self, batch: list[Pending], reply: Reply, attempt: Attempt) -> None:
+        """Record what a reply says about the leader's load."""
+        throttle, now = self._throttle, self._loop.time()
+        was_active = throttle.is_active
+        delay = reply.delay_ms / 1000
+        if reply.status is _ANSWERED and _BUSY not in reply.results:
+            throttle.on_success(attempt.load, attempt.seconds, delay)
+        elif reply.status in (_ANSWERED, Status.BUSY):
+            pause = (delay or RETRY_SECONDS) * self._rng.uniform(1, 2)
+            throttle.on_rejection(attempt.load, now + pause)
+        else:
+            return
+        self._replied_at = now
+        self.backlog.on_reply(batch, attempt.seconds, now)
+        if throttle.is_active and not was_active:
+            self._promote_control_operations(len(self._queue))
 
     def resume(self, pending: Pending, attempt: Attempt) -> None:
         """Continue with an operation after a calling thread's attempt."""
@@ -351,29 +498,35 @@ class LeaderLink(Link[Pending]):
         return any(pending.op is None for pending in batch)
 
     def _call(
-        self, to: Address, frame: bytes, batch: Sequence[Pending], timeout: float
+        self, to: Address, method: str, frame: bytes, batch: Sequence[Pending], timeout: float
     ) -> Awaitable[bytes]:
         if len(frame) >= LARGE_FRAME_BYTES:
-            return self._upload(to, frame, batch, timeout)
+            return self._upload(to, method, frame, batch, timeout)
         if len(self._members) == 1:
-            return self._transport.call(to, self.method, frame, timeout=timeout)
-        return self._leaders.call(self._transport, self.gid, to, self.method, frame, timeout)
+            return self._transport.call(to, method, frame, timeout=timeout)
+        return self._leaders.call(self._transport, self.gid, to, method, frame, timeout)
 
     async def _upload(
-        self, to: Address, frame: bytes, batch: Sequence[Pending], timeout: float
+        self, to: Address, method: str, frame: bytes, batch: Sequence[Pending], timeout: float
     ) -> bytes:
         """Send a large frame, and allow for a slow link, where a retry would queue behind it."""
         self._upload_bytes += len(frame)
+        overdue_at = self._loop.time() + timeout
+
+        def is_abandoned() -> bool:
+            is_overdue = self._loop.time() > overdue_at
+            return is_overdue and all(pending.future.done() for pending in batch)
+
         timeout += 2 * self._upload_bytes / SLOW_LINK_BYTES
         try:
             return await self._leaders.call(
                 self._transport,
                 self.gid,
                 to,
-                self.method,
+                method,
                 frame,
                 timeout,
-                is_abandoned=lambda: all(pending.future.done() for pending in batch),
+                is_abandoned=is_abandoned,
             )
         finally:
             self._upload_bytes -= len(frame)
@@ -381,7 +534,7 @@ class LeaderLink(Link[Pending]):
     def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, latency: float) -> None:
         match reply.status:
             case Status.ANSWERED:
-                self._attempt_timeout = max(CALL_SECONDS, 2 * latency)
+                self._record_reply_time(latency)
                 self._record_latency(latency)
                 self._payload_limit = min(2 * self._payload_limit, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)
@@ -394,9 +547,8 @@ class LeaderLink(Link[Pending]):
                 self._requeue(batch)
                 self._rotate_member(to)
             case Status.BUSY:
-                self.failure = f"{to}: too many operations in flight"
+                self.failure = f"{to}: the node is overloaded"
                 self._requeue(batch)
-                self._back_off(RETRY_SECONDS)
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
         retry: list[Pending] = []
@@ -426,7 +578,8 @@ class LeaderLink(Link[Pending]):
             self.failure = f"{to}: the disks of group {self.gid} are full"
             self._disk_full_batches += 1
             self._loop.call_later(RETRY_SECONDS, self._retry_disk_full, disk_full)
-        self._requeue(retry)
+        if retry:
+            self._requeue(retry)
         self._adapt_batch_limit(len(batch), overflow)
         if lost:
             self.failure = f"{to}: lost leadership of group {self.gid}"
@@ -435,8 +588,7 @@ class LeaderLink(Link[Pending]):
         self._leaders.known[self.gid] = to
         self._redirects = self._quick_retries = 0
         if busy:
-            self.failure = f"{to}: group {self.gid} has too many uncommitted writes"
-            self._back_off(RETRY_SECONDS)
+            self.failure = f"{to}: group {self.gid} is overloaded"
         else:
             self._backoff.reset()
             if not self._disk_full_batches:
@@ -538,6 +690,10 @@ def trace_parents(
     """Return the index and traceparent of each traced operation in a batch."""
     found = [(at, parent) for at, each in enumerate(batch) if (parent := contexts.get(each))]
     return found[:TRACES_MAX]
+
+
+def _is_final(result: Result) -> bool:
+    return isinstance(result, TtlResult | TtlRow) or reveals_state(result)
 
 
 def reveals_state(result: Result) -> bool:

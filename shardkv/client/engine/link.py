@@ -13,13 +13,16 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from labrpc.calls import NORMAL, AnnotatedMethod, annotate
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
-from shardkv.client.engine.operation import Pending
-from shardkv.errors import PermissionDenied, ShardKVError
+from shardkv.client.engine.backlog import Backlog
+from shardkv.client.engine.operation import TICK_SECONDS, Pending
+from shardkv.errors import PermissionDenied, RequestShed, ShardKVError
 from shardkv.protocol.kv import Result
 from shardkv.util.backoff import Backoff
 
@@ -41,6 +44,8 @@ QUEUED_MIN: Final = 1_024
 """Finished operations are purged from the queue only when it is longer than this."""
 FAILURE_MEMORY_SECONDS: Final = 10.0
 """How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
+LATE_REPLY_SECONDS_MAX: Final = 30.0
+"""How long after a frame was sent its reply is still accepted."""
 
 P = TypeVar("P", bound=Pending)
 
@@ -87,6 +92,8 @@ class Link(Generic[P]):
         self._members: tuple[Address, ...] = ()
         self._any_responded = False  # Whether any member has responded since the last failed round.
         self._queue: deque[P] = deque()
+        self._urgent: deque[P] = deque()  # Operations that overtake a backlog in `_queue`.
+        self.backlog = Backlog()
         self._queued_max = QUEUED_MIN  # Queue length at which finished operations are purged.
         self._flushing = False
         self._last_sent = 0.0
@@ -122,7 +129,8 @@ class Link(Generic[P]):
 
     def drain_queue(self) -> list[P]:
         """Remove and return all queued operations that are not in flight, in order."""
-        waiting = list(self._queue)
+        waiting = [*self._urgent, *self._queue]
+        self._urgent.clear()
         self._queue.clear()
         return waiting
 
@@ -150,9 +158,57 @@ class Link(Generic[P]):
 
     def _schedule_flush(self) -> None:
         """Schedule one flush after this event loop iteration, to batch all of its operations."""
-        if not self._flushing and self._queue:
+        if not self._flushing and (self._queue or self._urgent):
             self._flushing = True
             self._loop.call_soon(self._flush)
+
+    def shed_error(self) -> RequestShed:
+        """Return the error for an operation that overload has kept from running."""
+        return RequestShed(f"group {self.gid} is overloaded: nothing was done")
+
+    def _prepare_backlog(self, count: int) -> None:
+        """Bring the `count` operations that are most worth sending to the front of the queue."""
+        backlog, now = self.backlog, self._loop.time()
+        is_newest_first = now < backlog.newest_first_until
+        may_shed = now < backlog.sheds_until
+        chosen: list[P] = []
+        while self._queue and self._queue[0].future.done():
+            backlog.on_abandoned(self._queue.popleft(), now)
+        if not is_newest_first and not may_shed:
+            return
+        while self._queue and len(chosen) < count:
+            opens_session = self._queue[0].key is None
+            takes_newest = is_newest_first and not opens_session
+            pending = self._queue.pop() if takes_newest else self._queue.popleft()
+            if pending.future.done():
+                backlog.on_abandoned(pending, now)
+            elif may_shed and backlog.should_shed(pending, now):
+                self._callbacks.on_error(pending, self.shed_error())
+            else:
+                chosen.append(pending)
+        self._queue.extendleft(reversed(chosen))
+
+    def _annotate(
+        self, method: str, batch: Sequence[P], on_late_reply: Callable[[bytes], None]
+    ) -> AnnotatedMethod:
+        """Return the method for a frame, with the priority and the deadlines of its operations.
+
+        The node gets the earliest deadline, so it starts no operation whose caller has given up.
+        """
+        priority = batch[0].priority
+        first, last = inf, -inf
+        for pending in batch:
+            if pending.deadline < first:
+                first = pending.deadline
+            if pending.deadline > last:
+                last = pending.deadline
+            if pending.priority != priority:
+                priority = NORMAL
+        now = self._loop.time()
+        if first < now + TICK_SECONDS:  # Callers wait until the end of their tick (`Deadlines`).
+            first = (int(first / TICK_SECONDS) + 1) * TICK_SECONDS
+        late_until = min(last + TICK_SECONDS, now + LATE_REPLY_SECONDS_MAX)
+        return annotate(method, priority, first, late_until, on_late_reply)
 
     def _can_pipeline(self) -> bool:
         """Return whether a frame may be pipelined now. If not, schedule another check."""
@@ -188,7 +244,7 @@ class Link(Generic[P]):
             return  # The link or the event loop is closing, so a new task would never run.
         if (error := task.exception()) is not None:
             raise error  # This is a bug, so let the loop's exception handler report it.
-        if self._queue:
+        if self._queue or self._urgent:
             # Callers that this frame has just answered may come back through a socket, as HTTP
             # clients do. One more loop iteration lets those that are already back join the next
             # frame. Otherwise they would settle into two groups that take turns, at twice the

@@ -15,8 +15,10 @@ their sessions (`ShardSessions`).
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final, Generic, TypeVar
 
+from labrpc.calls import NORMAL
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import ONE_SHARD_RULE, NotOneShard
@@ -46,6 +48,7 @@ class Pending:
 
     __slots__ = (
         "attempt_timeout",
+        "deadline",
         "disk_full_since",
         "expects_more",
         "future",
@@ -56,6 +59,7 @@ class Pending:
         "lock_conflicts",
         "maybe_sent",
         "op",
+        "priority",
         "read_session",
         "send_count",
         "seq",
@@ -63,6 +67,7 @@ class Pending:
         "shard",
         "size",
         "tick",
+        "timeout",
         "value",
     )
 
@@ -97,6 +102,9 @@ class Pending:
         self.disk_full_since = 0.0  # When a full disk first rejected it, or 0.
         self.lock_conflicts = 0  # How often it found its key locked by a transaction.
         self.tick = 0  # The `Deadlines` tick at which it times out.
+        self.deadline = inf  # When its caller gives up, in loop time.
+        self.timeout = inf  # The seconds that it had when the deadline was set.
+        self.priority = NORMAL
 
     @property
     def maybe_applied(self) -> bool:
@@ -186,6 +194,7 @@ class Deadlines:
         self._timer_tick = 0
 
     def add(self, pending: Pending, deadline: float) -> None:
+        pending.deadline = deadline
         tick = int(deadline / TICK_SECONDS) + 1
         pending.tick = tick
         due = self._ticks.get(tick)

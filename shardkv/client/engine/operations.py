@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
+from labrpc.calls import CONTROL, NORMAL
 from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
@@ -50,6 +51,7 @@ from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leader_link import LARGE_FRAME_BYTES, Attempt, LeaderLink
 from shardkv.client.engine.link import LinkCallbacks
 from shardkv.client.engine.operation import NO_SHARD, Deadlines, Pending, ShardSessions
+from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.client.engine.replica_link import ReadPending, ReplicaLink
 from shardkv.client.engine.shared_state import SharedState, Tracer
@@ -296,8 +298,11 @@ class Operations:
             raise invalid_timeout_error(seconds)
         if seconds > TIMEOUT_SECONDS_MAX:
             seconds = TIMEOUT_SECONDS_MAX
-        if not self._budget.has_capacity(pending.size):
+        if pending.priority == NORMAL:
+            pending.priority = PRIORITY.get()
+        if not self._budget.has_capacity(pending.size) and pending.priority != CONTROL:
             raise self._budget.overloaded_error()
+        pending.timeout = seconds
         self._track(pending)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
@@ -366,9 +371,24 @@ class Operations:
         sessions = self._sessions.get(write.shard) or self._sessions_in(write.shard)
         if self not in sessions.waiting and sessions.assign_seq(write, self._loop.time(), self):
             return True
-        sessions.waiting.setdefault(self, deque()).append(write)
+        waiting = sessions.waiting.setdefault(self, deque())
+        if write.priority == CONTROL or self._prefers_newest(write.shard):
+            waiting.appendleft(write)
+        else:
+            waiting.append(write)
         self._open_session(write.shard, sessions)
         return False
+
+    def _prefers_newest(self, shard: ShardId) -> bool:
+        link = self._link_of(shard)
+        return link is not None and self._loop.time() < link.backlog.newest_first_until
+
+    def _link_of(self, shard: ShardId) -> LeaderLink | None:
+        """Return the link to the group that is believed to serve a shard, if there is one."""
+        config = self.config
+        if config is None or shard == NO_SHARD:
+            return None
+        return self._links.get(self._redirects.target_group(config, shard))
 
     def _open_session(self, shard: ShardId, sessions: "ShardSessions[Operations]") -> None:
         if not sessions.needs_session:
@@ -422,7 +442,12 @@ class Operations:
             self._sessions[pending.shard].on_waiter_finished()
 
     def _on_deadline(self, pending: Pending) -> None:
-        self._give_up(pending, "request timed out")
+        link = self._link_of(pending.shard)
+        is_shed = not pending.maybe_applied and not isinstance(pending, ReadPending)
+        if is_shed and link is not None and link.is_overloaded:
+            self._fail(pending, link.shed_error())
+        else:
+            self._give_up(pending, "request timed out")
 
     def _give_up(self, pending: Pending, reason: str) -> None:
         failure = self._describe_failure(pending)
@@ -527,6 +552,7 @@ class Operations:
             pending.maybe_sent = True
             self._on_deadline(pending)
         else:
+            pending.timeout = seconds
             self._deadlines.add(pending, self._loop.time() + seconds)
             link.resume(pending, attempt)
         return pending.future

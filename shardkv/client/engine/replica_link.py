@@ -10,6 +10,7 @@ fails once every member has failed it twice, if at least one of them was too sta
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -158,6 +159,7 @@ class ReplicaLink(Link[ReadPending]):
 
     def _next_batch(self) -> list[ReadPending]:
         """Dequeue only reads that have the same consistency and staleness bound."""
+        self._prepare_backlog(FRAME_OPERATIONS_MAX)
         batch: list[ReadPending] = []
         others: list[ReadPending] = []
         bytes_left = FRAME_BYTES_MAX - FRAME_HEAD_BYTES
@@ -197,8 +199,9 @@ class ReplicaLink(Link[ReadPending]):
         # Reads remember their own timeout, because any quick reply resets that of the link.
         timeout = max(self._timeout.seconds, *[pending.attempt_timeout for pending in batch])
         started = self._loop.time()
+        method = self._annotate(READ, batch, partial(self._on_late_reply, batch))
         try:
-            body = await self._transport.call(to, READ, encode_read(frame), timeout=timeout)
+            body = await self._transport.call(to, method, encode_read(frame), timeout=timeout)
             reply = decode_read_reply(body)
             if reply.status is Status.ANSWERED and len(reply.results) != len(batch):
                 raise BadFrame(f"{len(reply.results)} results for {len(batch)} operations")
@@ -219,13 +222,31 @@ class ReplicaLink(Link[ReadPending]):
                 pending.attempt_timeout = timeout
             self._retry_elsewhere(to, batch, str(error) or "request timed out")
         else:
-            self._timeout.record_response(self._loop.time() - started)
+            now = self._loop.time()
+            self._timeout.record_response(now - started)
+            self.backlog.on_reply(batch, now - started, now)
             self._on_reply(to, batch, reply)
+
+    def _on_late_reply(self, batch: list[ReadPending], body: bytes) -> None:
+        """Deliver the rows of a frame that has timed out, unless a retry was faster."""
+        try:
+            reply = decode_read_reply(body)
+        except BadFrame:
+            return  # The reads have already been retried.
+        if len(reply.results) == len(batch):
+            for pending, result in zip(batch, reply.results, strict=True):
+                if isinstance(result, ServedRow) and not pending.future.done():
+                    self._on_row(pending, result, reply)
+
+    def _on_row(self, pending: ReadPending, served: ServedRow, reply: ReadReply) -> None:
+        if pending.read_session is not None:
+            pending.read_session.note(pending.shard, served.epoch, reply.applied)
+        self._on_result(self.gid, pending, served.row)
 
     def _on_reply(self, to: Address, batch: list[ReadPending], reply: ReadReply) -> None:
         self._any_responded = True
         if reply.status is Status.BUSY:
-            self.failure = f"{to}: too many operations in flight"
+            self.failure = f"{to}: the node is overloaded"
             self._requeue(batch)
             self._back_off(RETRY_SECONDS)
             return
@@ -236,9 +257,7 @@ class ReplicaLink(Link[ReadPending]):
         member_failed: list[ReadPending] = []
         for pending, result in zip(batch, reply.results, strict=True):
             if isinstance(result, ServedRow):
-                if pending.read_session is not None:
-                    pending.read_session.note(pending.shard, result.epoch, reply.applied)
-                self._on_result(self.gid, pending, result.row)
+                self._on_row(pending, result, reply)
             elif isinstance(result, ReadRejection):
                 if result.failure is ReadFailureReason.REPLY_FULL:
                     retry.append(pending)

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from labrpc.calls import CONTROL
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
@@ -243,6 +244,7 @@ class ControlPending(Pending):
 
     def __init__(self, future: "asyncio.Future[Any]", command: Unnumbered) -> None:
         super().__init__(future, b"")
+        self.priority = CONTROL
         self.command = command
         self.body = encode(command)
         self.shard = command.shard

@@ -119,7 +119,7 @@ class ControlLink(TransactionLink):
         self._round_seconds = 0.0  # Expected time between two large batches.
 
     def enqueue(self, pending: Pending) -> None:
-        if type(pending) is not FinishPending or pending.send_count:
+        if type(pending) is not FinishPending or pending.send_count or self._has_backlog():
             super().enqueue(pending)
             return
         if not self._deferred:

@@ -100,7 +100,7 @@ class ControlOperations(Operations):
             pending.future.set_exception(Unavailable("the client was closed"))
             return
         self._track(pending)
-        seconds = min(seconds, TIMEOUT_SECONDS_MAX)
+        seconds = pending.timeout = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
 
@@ -156,10 +156,7 @@ class ControlOperations(Operations):
         return ""
 
     def _link_for(self, shard: ShardId) -> TransactionLink | None:
-        config = self.config
-        if config is None:
-            return None
-        link = self._links.get(self._redirects.target_group(config, shard))
+        link = self._link_of(shard)
         assert link is None or isinstance(link, TransactionLink)
         return link
 

@@ -6,14 +6,12 @@ for a node that needs upgrading, or for a leader that has not established the ti
 """
 
 import asyncio
-import contextlib
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
-from labrpc.errors import Refused, RpcError, Unknown
+from labrpc.calls import CONTROL, NORMAL
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
-from raft.host.background import wait_shielded
 from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leaders import LeaderMoved
@@ -30,10 +28,8 @@ from shardkv.protocol.kv import (
     BadFrame,
     GetTtl,
     GetWithTtl,
-    Status,
     TtlResult,
     TtlRow,
-    decode_reply,
 )
 from shardkv.protocol.locks import (
     QUEUE,
@@ -44,14 +40,12 @@ from shardkv.protocol.locks import (
 )
 from shardkv.routing import Routing
 from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code, KeyVersion
+from shardkv.types import Answer, KeyVersion
 
 QUEUE_SECONDS: Final = 5.0
 """How long a leader holds a long poll for a position in a lock queue."""
 RESPONSE_SECONDS: Final = 2.0
 """Time allowed for the response in addition to that wait."""
-LATE_SECONDS: Final = 15.0
-"""How long a late response to a renewal is still accepted."""
 LOCK_POLLS_MAX: Final = 256
 """Maximum number of concurrent long polls for locks.
 
@@ -114,6 +108,7 @@ class RenewalPending(Pending):
 
     def __init__(self, future: "asyncio.Future[Any]", keys: Mapping[bytes, KeyVersion]) -> None:
         super().__init__(future, next(iter(keys)))
+        self.priority = CONTROL
         self.keys = tuple(keys.items())
         self.size += sum([len(key) + 16 for key in keys])
 
@@ -136,6 +131,7 @@ class SetTtlPending(RenewalPending):
         self, future: "asyncio.Future[Any]", keys: Mapping[bytes, KeyVersion], ttl_ms: int | None
     ) -> None:
         super().__init__(future, keys)
+        self.priority = NORMAL
         self.op = Op.PUT
         self.ttl_ms = ttl_ms
 
@@ -149,16 +145,10 @@ class SetTtlPending(RenewalPending):
 
 
 class TtlLink(TransactionLink):
-    """The link for TTL operations, which accepts late responses to renewals.
-
-    A renewal is retried after a timeout like any operation, but a late response to an earlier
-    attempt still counts. On a slow network, asking all other members for the leader could take
-    longer than a lock's TTL.
-    """
+    """The link for TTL operations."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._renewal_calls: set[asyncio.Task[bytes]] = set()
         self._value_reads = 0  # Frames in flight that only read values.
 
     def _can_pipeline(self) -> bool:
@@ -180,47 +170,6 @@ class TtlLink(TransactionLink):
 
     def _has_reads(self, batch: Sequence[Pending]) -> bool:
         return any(type(pending) is GetWithTtlPending for pending in batch)
-
-    async def _call(
-        self, to: Address, frame: bytes, batch: Sequence[Pending], wait_seconds: float
-    ) -> bytes:
-        renewals = [at for at, each in enumerate(batch) if type(each) is RenewalPending]
-        if not renewals:
-            return await super()._call(to, frame, batch, wait_seconds)
-        call = asyncio.ensure_future(super()._call(to, frame, batch, LATE_SECONDS))
-        self._renewal_calls.add(call)
-        call.add_done_callback(self._renewal_calls.discard)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_seconds):
-                return await wait_shielded(call)
-        call.add_done_callback(partial(self._on_late_reply, to, batch, renewals))
-        raise Unknown(f"no response from {to} within {wait_seconds:.1f} s")
-
-    def _on_late_reply(
-        self,
-        to: Address,
-        batch: Sequence[Pending],
-        renewals: Sequence[int],
-        call: "asyncio.Task[bytes]",
-    ) -> None:
-        if call.cancelled() or call.exception() is not None:
-            return
-        try:
-            reply = decode_reply(call.result(), None)
-        except BadFrame:
-            return  # The renewal has already been retried.
-        if reply.status is not Status.ANSWERED or len(reply.results) != len(batch):
-            return
-        for at in renewals:
-            result = reply.results[at]
-            if isinstance(result, Answer) and result.code is Code.OK:
-                self._on_result(self.gid, batch[at], result)
-                self._leaders.known[self.gid] = to
-
-    def close(self) -> list["asyncio.Task[None]"]:
-        for call in self._renewal_calls:
-            call.cancel()
-        return super().close()
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
         """Handle a rejected frame, and answer its TTL queries if the node does not support TTLs.

@@ -40,7 +40,7 @@ from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import HOLD_SECONDS, KIB, LATE_SECONDS, MIB, VALUE_BYTES_MAX
+from shardkv.limits import HOLD_SECONDS, KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol import hinted_codec, migration, range_delete_codec, two_phase_codec
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
@@ -363,7 +363,9 @@ class GroupServer:
 
     # Client requests
 
-    async def handle_frame(self, frame: Frame, *, is_full: bool = False) -> Reply:
+    async def handle_frame(
+        self, frame: Frame, *, is_full: bool = False, deadline: float = inf
+    ) -> Reply:
         """Run the operations of a client's frame. Cancellation does not stop proposed writes.
 
         A blocking client sends one operation per frame, so the fixed cost of this method matters as
@@ -371,6 +373,7 @@ class GroupServer:
 
         Args:
             is_full: Whether the node is at its limit and accepts only commands that unlock keys.
+            deadline: The loop time after which writes that had to wait are no longer proposed.
         """
         operations = frame.operations
         if self.incoming:
@@ -398,6 +401,8 @@ class GroupServer:
                 await self._prepare_clocks(proposals)
             except RaftError:  # none of the frame's operations has run
                 return Reply(Status.NOT_LEADER, self.machine.config_number, self.leader())
+        if proposals and not frame.is_urgent and deadline < self._loop.time():
+            return Reply(Status.BUSY, self.machine.config_number)
         proposed = self._propose(proposals, is_timed, frame.is_urgent) if proposals else None
         if reads:
             await self._serve_reads(frame, reads, results)
@@ -411,7 +416,9 @@ class GroupServer:
         must_retry = _NOT_LEADER in results or _UNKNOWN in results
         should_spread = len(reads) == len(operations) == 1 and self._is_saturated()
         leader = self.leader() if must_retry or should_spread else None
-        reply = _new(Reply, (_ANSWERED, self.machine.config_number, leader, tuple(results), 0, ()))
+        reply = _new(
+            Reply, (_ANSWERED, self.machine.config_number, leader, tuple(results), 0, (), 0)
+        )
         if epochs is not None:
             newest = tuple(map(max, epochs, self._epochs(operations)))
             reply = reply._replace(applied=self.replica.applied, epochs=newest)
@@ -422,24 +429,19 @@ class GroupServer:
     ) -> tuple[list[int], list[Proposal]]:
         """Return the positions and proposals of the admitted writes; set the others' results."""
         has_disk_space = self.has_disk_space()
-        # Under overload, commands that release locks are still admitted. The rest of their frame is
-        # shed as if it had been sent alone.
-        is_overloaded = frame.is_urgent and (is_full or self.rsm.oldest_wait > LATE_SECONDS)
         admitted: list[int] = []
         proposals: list[Proposal] = []
         for at in writes:
             proposal = frame.operations[at]
             assert isinstance(proposal, Proposal)
             refused = self.proposal_filter.check(proposal.command, has_disk_space=has_disk_space)
-            if refused is None and is_overloaded and not unlocks_keys(proposal.command):
+            if refused is None and is_full and not unlocks_keys(proposal.command):
                 refused = FailureReason.BUSY
             if refused is None:
                 admitted.append(at)
                 proposals.append(proposal)
             else:
                 results[at] = refused
-        if is_overloaded and not is_full:
-            self.rsm.on_load_shed(results.count(FailureReason.BUSY))
         return admitted, proposals
 
     async def _throttle_writes(self, proposals: Sequence[Proposal]) -> None:

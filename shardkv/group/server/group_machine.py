@@ -10,7 +10,6 @@ from raft.ports import Reader, Rows
 from raft.types import Entry, Index
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import LATE_SECONDS
 from shardkv.protocol.commands import ExpireKeys
 
 
@@ -33,7 +32,6 @@ class GroupStateMachine(ReplicatedStateMachine):
 
         super().__init__(
             machine,
-            wait_seconds_max=LATE_SECONDS,
             yield_cpu=services.yield_cpu,
             tracer=tracer,
             batcher=batcher,

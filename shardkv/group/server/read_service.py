@@ -1,9 +1,11 @@
 """RPC handlers for follower reads, stale reads, listings and counts, for all groups on a node."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardctrler.types import ConfigNumber, View
@@ -12,7 +14,12 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.invalid_operations import serve_valid_part
 from shardkv.group.server.ranges import serve_count, serve_range
 from shardkv.group.server.reads import ReplicaReads, serve_list
-from shardkv.group.server.service import INVALID_ARGUMENT, StoreService, decode_or_refuse
+from shardkv.group.server.service import (
+    FRAME_COST,
+    INVALID_ARGUMENT,
+    StoreService,
+    decode_or_refuse,
+)
 from shardkv.protocol.export_pages import LIST_EXPORT, encode_export_page
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
@@ -43,7 +50,7 @@ class ReadService:
     """Routes each read request to the local replica of its group.
 
     Args:
-        service: Provides the groups. Reads count toward its limit on operations in flight.
+        service: Provides the groups and the admission queue.
         view: Returns the latest configuration that this node knows.
         page: Returns a configuration from the history, if this node has it.
     """
@@ -172,14 +179,18 @@ class ReadService:
         self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
     ) -> bytes:
         service = self._service
-        if not service.has_capacity(operations):
-            service.metrics.count_rejected("node_full", operations)
+        queue, caller, cost = service.read_queue, CALLER.get(), FRAME_COST + operations
+        ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
+        if ticket is None:
+            service.count_shed(caller, operations)
             return busy
         service.operations += operations
-        started = service.metrics.clock()
+        started = service.metrics.clock() - ticket.waited
         try:
             reply = await answer()
             service.metrics.record_frame(operations, 0, started)
             return reply
         finally:
             service.operations -= operations
+            # A stale read never yields, so only the rest of the loop's iteration shows the load.
+            asyncio.get_running_loop().call_soon(queue.release, ticket)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from labrpc.admission.control import AdmissionControl
 from raft.histogram import Histogram
 from shardkv.protocol.admin import NodeLoad
 
@@ -15,10 +16,12 @@ class RequestMetrics:
             clock.
     """
 
-    __slots__ = ("apply", "clock", "operations", "reads", "rejected", "writes")
+    __slots__ = ("admission", "apply", "clock", "operations", "reads", "rejected", "writes")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
+        self.admission = AdmissionControl()
+        """The admission queues of all interfaces."""
         self.reads = Histogram()
         """Latency of read-only frames, observed once per read."""
         self.writes = Histogram()

@@ -1,9 +1,13 @@
 """RPC handlers of the key/value store, for all groups that have a replica on a node."""
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
+from math import ceil, inf
 from typing import Final, TypeVar
 
+from labrpc.admission.queue import AdmissionQueue
+from labrpc.calls import CALLER, CONTROL, UNKNOWN_CALLER, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
@@ -14,7 +18,7 @@ from shardkv.group.server.invalid_operations import serve_valid_part
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.limits import NODE_OPERATIONS_MAX
+from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.feature_levels import FORMAT_QUERY
@@ -47,6 +51,11 @@ _FEATURE_NAMES: Final = {
     KV_6: "large transactions",
 }
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
+FRAME_COST: Final = 1
+"""The admission cost of a frame in addition to that of its operations."""
+WAIT_SECONDS_MAX: Final = 0.5
+"""How long a frame waits for admission. After twice as long, its client would resend it."""
+QUEUED_COST_MAX: Final = 4096
 
 
 class StoreService:
@@ -54,17 +63,9 @@ class StoreService:
 
     Args:
         services: The node's services. If None, the defaults are used.
-        operations_max: The maximum number of client operations in flight on this node. A frame that
-            would exceed it is rejected as a whole, except for commands that release locks.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        services: NodeServices | None = None,
-        *,
-        operations_max: int = NODE_OPERATIONS_MAX,
-    ) -> None:
+    def __init__(self, transport: Transport, services: NodeServices | None = None) -> None:
         services = services or NodeServices()
         self.groups: dict[GroupId, GroupServer] = {}
         self.operations = 0  # in flight
@@ -76,7 +77,15 @@ class StoreService:
         self.sampler = TrafficSampler(self.metrics.clock)
         self.throttle = TransferThrottle(self._client_operations, self.metrics.clock)
         self._tracing = services.tracing
-        self._operations_max = operations_max
+        self._loop = asyncio.get_running_loop()
+        new_queue = partial(
+            self.metrics.admission.new_queue,
+            wait_seconds_max=WAIT_SECONDS_MAX,
+            queued_cost_max=QUEUED_COST_MAX,
+        )
+        # Reads have their own queue, so that a slow disk does not delay them.
+        self.read_queue = new_queue()
+        self.write_queue = new_queue()
         transport.serve(KV, self.kv)
         for method in LEVELS:
             transport.serve(method, partial(self.kv, method=method))
@@ -88,10 +97,6 @@ class StoreService:
         """Return the number of client operations that this node has served or replicated."""
         replicated = sum([server.machine.client_writes for server in self.groups.values()])
         return sum(self.metrics.operations) + replicated
-
-    def has_capacity(self, operations: int) -> bool:
-        """Return whether this many more client operations fit within the in-flight limit."""
-        return self.operations + operations <= self._operations_max
 
     async def kv(self, body: bytes, method: str = KV, frame: Frame | None = None) -> bytes:
         """Handle a client's frame of operations.
@@ -106,38 +111,80 @@ class StoreService:
                 invalid = str(error)
         if frame is None:
             return await serve_valid_part(method, body, invalid, partial(self.kv, method=method))
-        return encode_reply(await self.handle_frame(frame, method))
+        return encode_reply(await self.handle_frame(frame, method, CALLER.get()))
 
-    async def handle_frame(self, frame: Frame, method: str = KV) -> Reply:
+    async def handle_frame(
+        self, frame: Frame, method: str = KV, caller: Caller = UNKNOWN_CALLER
+    ) -> Reply:
         """Admit a decoded frame, have its group run it, and count its operations."""
         server = self.groups.get(frame.gid)
         if server is None:
             return Reply(Status.NO_SUCH_GROUP)
-        if method in LEVELS and _has_writes(frame):
-            await self._require_feature_level(server, frame, method)
+        if not server.rsm.is_leader:  # A redirect costs no more than a rejection.
+            return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
         size = len(frame.operations)
-        is_full = not self.has_capacity(size)
-        if is_full and not frame.is_urgent:
-            self.metrics.count_rejected("node_full", size)
-            return Reply(Status.BUSY, server.machine.config_number)
+        write_bytes = 0
+        for operation in frame.operations:
+            if type(operation) is Proposal:
+                write_bytes += len(operation.data)
+        if write_bytes and method in LEVELS:
+            await self._require_feature_level(server, frame, method)
+
+        queue = self.write_queue if write_bytes else self.read_queue
+        cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
+        ticket = queue.try_admit(cost, caller)
+        # Commands that unlock keys never wait, even if their frame has other commands too.
+        is_full = ticket is None and frame.is_urgent
+        if is_full:
+            ticket = queue.try_admit(cost, caller._replace(priority=CONTROL))
+        elif ticket is None:
+            ticket = await queue.wait(cost, caller)
+        if ticket is None:
+            return self._reject(server, queue, caller, size)
+
         self.operations += size
         server.operation_count += size
-        started = self.metrics.clock()
+        started = self.metrics.clock() - ticket.waited
         spans = self._tracing.begin(frame) if self._tracing is not None else ()
+        deadline = inf if caller.priority == CONTROL else caller.deadline
         try:
-            reply = await server.handle_frame(frame, is_full=is_full)
-            if is_full:
-                self.metrics.count_rejected("node_full", reply.results.count(FailureReason.BUSY))
-            self._record_metrics(frame, reply, started)
-            sampler = self.sampler
-            sampler.skip -= size
-            if sampler.skip < 0:
-                sampler.sample(frame.operations, reply.results, server.routing)
-            return reply
+            reply = await server.handle_frame(frame, is_full=is_full, deadline=deadline)
         finally:
             self.operations -= size
+            queue.release(ticket)
             if spans and self._tracing is not None:
                 self._tracing.end(frame, spans)
+
+        if not reply.results and reply.status is Status.BUSY:
+            return self._reject(server, queue, caller, size)
+        if is_full:
+            self.count_shed(caller, reply.results.count(FailureReason.BUSY))
+        self._record_metrics(frame, reply, started)
+        sampler = self.sampler
+        sampler.skip -= size
+        if sampler.skip < 0:
+            sampler.sample(frame.operations, reply.results, server.routing)
+        if queue.limit.is_engaged and caller.is_annotated:
+            delay = queue.delay_of(ticket)
+            if delay > REPORTED_DELAY_SECONDS:
+                queue.record_backpressure()
+            return _with_delay(reply, delay)
+        return reply
+
+    def count_shed(self, caller: Caller, operations: int) -> None:
+        """Count operations that admission control has rejected."""
+        reason = "expired" if caller.deadline <= self._loop.time() else "overloaded"
+        self.metrics.count_rejected(reason, operations)
+
+    def _reject(
+        self, server: GroupServer, queue: AdmissionQueue, caller: Caller, operations: int
+    ) -> Reply:
+        self.count_shed(caller, operations)
+        reply = Reply(Status.BUSY, server.machine.config_number)
+        if not caller.is_annotated:
+            return reply
+        # Without a queue, only one operation's deadline has passed, and the others need not wait.
+        return _with_delay(reply, queue.retry_seconds if queue.delay else 0.0)
 
     async def _require_feature_level(self, server: GroupServer, frame: Frame, method: str) -> None:
         """Raise the group's feature level as `method` requires, or tell the client what blocks it.
@@ -212,8 +259,8 @@ def decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
         raise Refused(INVALID_ARGUMENT, str(error)) from None
 
 
-def _has_writes(frame: Frame) -> bool:
-    return any(isinstance(operation, Proposal) for operation in frame.operations)
+def _with_delay(reply: Reply, seconds: float) -> Reply:
+    return reply._replace(delay_ms=max(1, ceil(1000 * seconds)))
 
 
 def _writes_served_shard(server: GroupServer, frame: Frame) -> bool:

@@ -1,0 +1,43 @@
+"""The admission queues of one process."""
+
+from math import inf
+from typing import Final
+
+from labrpc.admission.loop_lag import LoopLag
+from labrpc.admission.queue import AdmissionQueue
+
+SHEDDING_SECONDS: Final = 5.0
+"""For how long after its last rejection a process reports that it is shedding load."""
+
+
+class AdmissionControl:
+    """Creates the queues of one event loop, and sums up their state for operators."""
+
+    def __init__(self) -> None:
+        self._lag = LoopLag()
+        self._queues: list[AdmissionQueue] = []
+
+    def new_queue(
+        self, *, wait_seconds_max: float = inf, queued_cost_max: float = inf
+    ) -> AdmissionQueue:
+        """Create a queue on the running event loop. `AdmissionQueue` describes the arguments."""
+        queue = AdmissionQueue(
+            self._lag.is_lagging, wait_seconds_max=wait_seconds_max, queued_cost_max=queued_cost_max
+        )
+        self._queues.append(queue)
+        return queue
+
+    @property
+    def is_shedding(self) -> bool:
+        """Whether requests were recently rejected or abandoned, or clients told to send less."""
+        return any(queue.has_shed_within(SHEDDING_SECONDS) for queue in self._queues)
+
+    @property
+    def queue_seconds(self) -> float:
+        """The longest current queueing delay."""
+        return max((queue.delay for queue in self._queues), default=0.0)
+
+    @property
+    def queued(self) -> int:
+        """The number of waiting requests."""
+        return sum(queue.queued for queue in self._queues)

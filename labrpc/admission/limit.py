@@ -1,0 +1,144 @@
+"""Derives the amount of work that may run at once from the measured queueing delay.
+
+Work is counted in *cost* units. One unit is about one operation on a small value.
+
+By Little's law, work in progress is throughput times latency. The limit is therefore the measured
+throughput times the acceptable latency, which is the latency without any queueing plus
+`TARGET_SECONDS`. That much work keeps the server busy, and more would only wait inside it.
+
+High latency alone is not overload. A slow disk or a distant replica delays a large batch no more
+than a small one, so a limit would only reduce throughput. Two rules keep them apart:
+
+- The limit starts to apply only when the latency does harm: the event loop lags, which delays Raft
+  and health probes, or requests finish after their deadlines.
+- Latency that remains when almost nothing is running becomes the new baseline.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+TARGET_SECONDS: Final = 0.1
+"""The acceptable queueing delay of admitted work."""
+ROUND_SECONDS: Final = 0.1
+"""The least time over which throughput and latency are averaged."""
+COST_MIN: Final = 16
+COST_MAX: Final = 8192
+BASELINE_FACTOR: Final = 2
+"""Under any load, a request may wait for the fsync or round trip before its own."""
+LAGGING_BASELINE_SECONDS_MAX: Final = 0.05
+"""The largest baseline that is learned while the loop lags.
+
+The latency then comes from other queues. If each queue accepted the delay that the others cause,
+they would raise one another's limits without end.
+"""
+LATE_SHARE: Final = 0.1
+HARMFUL_SECONDS: Final = 2.0
+"""Latency that endangers lock renewals, however patient the other callers are."""
+CALM_SECONDS: Final = 5.0
+"""The limit is lifted when no request has had to wait for this long."""
+
+
+class ConcurrencyLimit:
+    """The limit of one queue. Time is passed in.
+
+    Args:
+        is_lagging: Returns whether callbacks are queueing up in the event loop.
+
+    Attributes:
+        cost: New work may start while less than this is running.
+        is_engaged: Whether `cost` follows the measurements. Otherwise it is `COST_MAX`.
+        latency: The mean latency of the last round, in seconds.
+        reached_at: When a request last had to wait. The queue sets it.
+    """
+
+    def __init__(self, is_lagging: Callable[[], bool]) -> None:
+        self.cost = float(COST_MAX)
+        self.is_engaged = False
+        self.latency = 0.0
+        self.reached_at = -inf
+        self._is_lagging = is_lagging
+        self._baseline = 0.0
+        self._was_slow = False
+
+        # The current round. Requests are weighted by their cost.
+        self._round_started_at = -inf
+        self._finished = 0
+        self._finished_late = 0
+        self._total_seconds = 0.0
+        self._is_light = True
+
+    @property
+    def acceptable_latency(self) -> float:
+        return BASELINE_FACTOR * self._baseline + TARGET_SECONDS
+
+    def queueing_delay(self, latency: float) -> float:
+        """Return the part of a request's latency that is due to the load."""
+        return max(0.0, latency - BASELINE_FACTOR * self._baseline)
+
+    def record(self, cost: int, started_at: float, now: float, running: int, is_late: bool) -> None:
+        """Record a finished request.
+
+        Args:
+            running: The cost of the other requests that are running.
+            is_late: Whether the request finished after its deadline.
+        """
+        if not self._finished and started_at > self._round_started_at:
+            self._round_started_at = started_at  # Idle time says nothing about throughput.
+        self._finished += cost
+        self._total_seconds += cost * (now - started_at)
+        if is_late:
+            self._finished_late += cost
+        if running >= COST_MIN or cost > COST_MIN:
+            self._is_light = False
+        if now - self._round_started_at >= ROUND_SECONDS:
+            self._end_round(now)
+
+    def _end_round(self, now: float) -> None:
+        self.latency = self._total_seconds / self._finished
+        self._baseline = min(self._baseline, self.latency)
+        if self.is_engaged:
+            self._adjust(now)
+        elif self._is_light:
+            self._baseline = self.latency
+            self._was_slow = False
+        else:
+            self._engage_if_overloaded(now)
+        self._round_started_at = now
+        self._finished = self._finished_late = 0
+        self._total_seconds = 0.0
+        self._is_light = True
+
+    def _sustainable_cost(self, now: float) -> float:
+        throughput = self._finished / (now - self._round_started_at)
+        return min(max(throughput * self.acceptable_latency, COST_MIN), COST_MAX)
+
+    def _engage_if_overloaded(self, now: float) -> None:
+        """Apply the limit after two slow rounds. One may be a pause that is already over."""
+        is_slow = self.latency > self.acceptable_latency
+        is_harmful = is_slow and (
+            self._is_lagging()
+            or self._finished_late > LATE_SHARE * self._finished
+            or self.latency > HARMFUL_SECONDS
+        )
+        if is_harmful and self._was_slow:
+            self.is_engaged = True
+            self.reached_at = now
+            self.cost = self._sustainable_cost(now)
+        self._was_slow = is_slow
+
+    def _adjust(self, now: float) -> None:
+        is_lagging = self._is_lagging()
+        if self.cost <= COST_MIN:
+            ceiling = max(self._baseline, LAGGING_BASELINE_SECONDS_MAX) if is_lagging else inf
+            self._baseline = min(self.latency, ceiling)
+        # Requests finish in batches, so the throughput of one round is only a rough estimate.
+        sustainable = self._sustainable_cost(now)
+        if self.latency > self.acceptable_latency:
+            proportional = self.cost * self.acceptable_latency / self.latency
+            self.cost = min(self.cost, max(sustainable, proportional, self.cost / 2))
+        elif now - self.reached_at < CALM_SECONDS:
+            self.cost = max(self.cost, min(sustainable, 2 * self.cost))
+        else:
+            self.is_engaged = self._was_slow = False
+            self.cost = float(COST_MAX)

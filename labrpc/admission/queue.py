@@ -1,0 +1,288 @@
+"""The queue in which requests wait while a server is running as much work as it should.
+
+Invariant: **a request is rejected only before it starts,** so a rejection is always definite. It
+concerns only this attempt. The caller must remember whether an earlier one may have been applied.
+
+Below the limit (`limit.py`), requests start at once. Above it:
+
+- **Control requests never wait.**
+- **Sources share the server equally** (start-time fair queueing; Goyal et al., SIGCOMM 1996). A
+  source that uses less than its share goes to the front. Bulk work gets a fraction of a share.
+- **A request is rejected when it can no longer meet its deadline,** early enough for the rejection
+  to reach its caller. Until then it waits, so a burst succeeds if there is time for it.
+- **A source's requests start in order, unless callers are leaving.** A caller that cancels its
+  request has a deadline that the server does not know. The oldest requests are then the most likely
+  to be abandoned while they run, so the newest start first.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import Final
+
+from labrpc.admission.limit import TARGET_SECONDS, ConcurrencyLimit
+from labrpc.calls import BULK, CONTROL, Caller
+
+BULK_CHARGE: Final = 4
+"""Bulk work is charged this multiple of its cost."""
+LATENCY_MARGIN: Final = 1.25
+"""During overload, a request starts only if this multiple of the recent latency remains."""
+PRESSURE_SECONDS: Final = 1.0
+"""For how long a rejection or a cancellation shows that not all requests can be served."""
+STUCK_FACTOR: Final = 4
+"""A request that has run for this multiple of the usual latency no longer counts as running.
+
+It waits for something other than this server, such as a group without a quorum, and must not block
+the requests that could succeed.
+"""
+CHECK_SECONDS: Final = 0.1
+
+
+class Ticket:
+    """The permission to run one request. Pass it to `AdmissionQueue.release` afterward."""
+
+    __slots__ = ("cost", "deadline", "started_at", "waited")
+
+    def __init__(self, cost: int, deadline: float, started_at: float) -> None:
+        self.cost = cost
+        self.deadline = deadline
+        self.started_at = started_at
+        self.waited = 0.0
+
+
+class _Flow:
+    """The waiting requests of one source and priority."""
+
+    __slots__ = ("charged_until", "key", "waiters")
+
+    def __init__(self, key: tuple[object, int], charged_until: int) -> None:
+        self.key = key
+        self.charged_until = charged_until  # The virtual time at which it is next served.
+        self.waiters: OrderedDict[_Waiter, None] = OrderedDict()
+
+
+class _Waiter:
+    __slots__ = ("arrived_at", "cost", "deadline", "flow", "future")
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, flow: _Flow, cost: int, deadline: float
+    ) -> None:
+        self.future: asyncio.Future[Ticket | None] = loop.create_future()
+        self.arrived_at = loop.time()
+        self.flow = flow
+        self.cost = cost
+        self.deadline = deadline
+
+
+class AdmissionQueue:
+    """Admits requests of one kind, whose latencies are comparable.
+
+    `try_admit` spares the common case a coroutine::
+
+        ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
+
+    Args:
+        wait_seconds_max: A request is rejected after this long. Set it, and `queued_cost_max`, only
+            for callers that retry by themselves, so that the backlog stays with them.
+        queued_cost_max: Beyond this, only sources without a waiting request may add one.
+
+    Attributes:
+        queued: The number of waiting requests.
+        shed_at: When a request was last rejected, or abandoned while it waited.
+    """
+
+    def __init__(
+        self,
+        is_lagging: Callable[[], bool],
+        *,
+        wait_seconds_max: float = inf,
+        queued_cost_max: float = inf,
+    ) -> None:
+        self.limit = ConcurrencyLimit(is_lagging)
+        self.queued = 0
+        self.shed_at = -inf
+        self._wait_seconds_max = wait_seconds_max
+        self._queued_cost_max = queued_cost_max
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[Ticket, None] = {}  # Oldest first.
+        self._running_cost = 0
+        self._queued_cost = 0
+        self._flows: dict[tuple[object, int], _Flow] = {}
+        self._schedule: list[tuple[int, int, _Flow]] = []  # A heap with one item for each flow.
+        self._sequence = count()
+        self._virtual_time = 0
+        self._canceled_at = -inf
+        self._backpressure_at = -inf
+        self._last_wait = 0.0
+        self._is_check_scheduled = False
+
+    @property
+    def delay(self) -> float:
+        """The current queueing delay in seconds, before and after admission. 0 without a queue."""
+        if self._loop.time() - self.limit.reached_at > PRESSURE_SECONDS:
+            return 0.0
+        return self._last_wait + self.limit.queueing_delay(self.limit.latency)
+
+    @property
+    def retry_seconds(self) -> float:
+        """How long a rejected caller should wait before it retries."""
+        return min(max(self.delay, TARGET_SECONDS), PRESSURE_SECONDS)
+
+    def record_backpressure(self) -> None:
+        """Record that a client was told to send less, so that it sheds its excess by itself."""
+        self._backpressure_at = self._loop.time()
+
+    def has_shed_within(self, seconds: float) -> bool:
+        return self._loop.time() - max(self.shed_at, self._backpressure_at) < seconds
+
+    def try_admit(self, cost: int, caller: Caller) -> Ticket | None:
+        """Return a ticket if the request may start now."""
+        now = self._loop.time()
+        must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
+        if must_wait and caller.priority != CONTROL:
+            return None
+        ticket = Ticket(cost, caller.deadline, now)
+        self._running[ticket] = None
+        self._running_cost += cost
+        return ticket
+
+    async def wait(self, cost: int, caller: Caller) -> Ticket | None:
+        """Wait after `try_admit` has failed. Return a ticket, or None to reject the request."""
+        now = self._loop.time()
+        if caller.deadline <= now:
+            return None
+        self.limit.reached_at = now
+        flow = self._flow_of(caller)
+        waiter = _Waiter(self._loop, flow, cost, caller.deadline)
+        is_full = self._queued_cost >= self._queued_cost_max and bool(flow.waiters)
+        flow.waiters[waiter] = None
+        self.queued += 1
+        self._queued_cost += cost
+        self._schedule_check()
+        reject_at = min(self._latest_start(waiter, now), now + self._wait_seconds_max)
+        if is_full or reject_at <= now:
+            self._reject(waiter)
+            return None
+        timer = None if reject_at == inf else self._loop.call_at(reject_at, self._reject, waiter)
+        try:
+            return await waiter.future
+        except asyncio.CancelledError:
+            self._on_canceled(waiter)
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def release(self, ticket: Ticket) -> None:
+        """Record the end of a request, whatever its outcome, and start waiting ones."""
+        if ticket in self._running:
+            del self._running[ticket]
+            self._running_cost -= ticket.cost
+        now = self._loop.time()
+        is_late = now > ticket.deadline
+        self.limit.record(ticket.cost, ticket.started_at, now, self._running_cost, is_late)
+        if self._schedule:
+            self._dispatch(now)
+
+    def discard(self, ticket: Ticket) -> None:
+        """Like `release`, for a request whose duration says nothing about the load."""
+        self._stop_counting(ticket)
+        self._dispatch(self._loop.time())
+
+    def delay_of(self, ticket: Ticket) -> float:
+        """Return for how many seconds the load has delayed an admitted request so far."""
+        return ticket.waited + self.limit.queueing_delay(self._loop.time() - ticket.started_at)
+
+    # Scheduling
+
+    def _flow_of(self, caller: Caller) -> _Flow:
+        key = caller.source, caller.priority
+        flow = self._flows.get(key)
+        if flow is None:
+            flow = self._flows[key] = _Flow(key, self._virtual_time)
+            self._schedule_flow(flow)
+        return flow
+
+    def _schedule_flow(self, flow: _Flow) -> None:
+        """Give a flow its next turn. It keeps the turn while empty, so it stays charged."""
+        arrival = next(self._sequence)
+        tiebreak = -arrival if self._prefers_newest() else arrival
+        heappush(self._schedule, (flow.charged_until, tiebreak, flow))
+
+    def _prefers_newest(self) -> bool:
+        return self._loop.time() - self._canceled_at < PRESSURE_SECONDS
+
+    def _latest_start(self, waiter: _Waiter, now: float) -> float:
+        """Return when a request must start. The margin is a guess, so a mere burst has none."""
+        if now - self.shed_at < PRESSURE_SECONDS:
+            return waiter.deadline - LATENCY_MARGIN * self.limit.latency
+        return waiter.deadline
+
+    def _dispatch(self, now: float) -> None:
+        """Start requests up to the limit. Afterward, either it is reached or nothing waits."""
+        while self._schedule and self._running_cost < self.limit.cost:
+            self._virtual_time, _, flow = heappop(self._schedule)
+            if not flow.waiters:
+                del self._flows[flow.key]
+                continue
+            waiter = next(reversed(flow.waiters) if self._prefers_newest() else iter(flow.waiters))
+            if waiter.future.done() or self._latest_start(waiter, now) <= now:
+                self._reject(waiter)
+            else:
+                self._start(waiter, now)
+                _, priority = flow.key
+                flow.charged_until += waiter.cost * (BULK_CHARGE if priority == BULK else 1)
+            self._schedule_flow(flow)
+
+    def _start(self, waiter: _Waiter, now: float) -> None:
+        self._remove(waiter)
+        self.limit.reached_at = now
+        ticket = Ticket(waiter.cost, waiter.deadline, now)
+        ticket.waited = self._last_wait = now - waiter.arrived_at
+        self._running[ticket] = None
+        self._running_cost += ticket.cost
+        waiter.future.set_result(ticket)
+
+    def _reject(self, waiter: _Waiter) -> None:
+        self._remove(waiter)
+        if not waiter.future.done():
+            self.shed_at = self._loop.time()
+            waiter.future.set_result(None)
+
+    def _on_canceled(self, waiter: _Waiter) -> None:
+        self.shed_at = self._canceled_at = self._loop.time()
+        self._remove(waiter)
+        if not waiter.future.cancelled() and (ticket := waiter.future.result()) is not None:
+            self.discard(ticket)
+
+    def _remove(self, waiter: _Waiter) -> None:
+        if waiter in waiter.flow.waiters:
+            del waiter.flow.waiters[waiter]
+            self.queued -= 1
+            self._queued_cost -= waiter.cost
+
+    def _stop_counting(self, ticket: Ticket) -> None:
+        if ticket in self._running:
+            del self._running[ticket]
+            self._running_cost -= ticket.cost
+
+    def _schedule_check(self) -> None:
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._loop.call_later(CHECK_SECONDS, self._check_stuck_requests)
+
+    def _check_stuck_requests(self) -> None:
+        self._is_check_scheduled = False
+        now = self._loop.time()
+        if self.limit.is_engaged:
+            usual = max(self.limit.acceptable_latency, self.limit.latency)
+            for ticket in list(self._running):
+                if now - ticket.started_at < STUCK_FACTOR * usual:
+                    break
+                self._stop_counting(ticket)
+        self._dispatch(now)
+        if self.queued:
+            self._schedule_check()

@@ -1,0 +1,73 @@
+"""Decides which of a link's queued operations are still worth sending. Time is passed in.
+
+If operations arrive faster than the group completes them, the oldest one has always nearly timed
+out. Sending them in order would spend the group's whole capacity on replies that come too late.
+
+Nothing is given up on a guess alone, because a burst may finish just in time. The rules apply only
+while the group replies and callers nevertheless give up:
+
+- After **timeouts**, an operation fails early if too little of its time remains.
+- After **cancellations**, as by `asyncio.timeout`, the deadlines are unknown, so the newest
+  operations go first.
+"""
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from labrpc.calls import NORMAL
+from shardkv.client.engine.operation import TICK_SECONDS, Pending
+
+EVIDENCE_SECONDS: Final = 1.0
+"""For how long the rules apply after callers have given up."""
+LATENCY_MARGIN: Final = 2.5
+"""An operation is sent only if this multiple of the recent latency remains."""
+WAIT_SHARE_MIN: Final = 0.15
+"""An operation that has used less than this share of its timeout is always sent."""
+SMOOTHING: Final = 0.25
+
+
+class Backlog:
+    """The evidence that one link has more operations than its group can complete in time."""
+
+    def __init__(self) -> None:
+        self.sheds_until = -inf
+        self.newest_first_until = -inf
+        self._latency = 0.0
+        # Counted since the last reply.
+        self._timeouts = 0
+        self._cancellations = 0
+
+    def on_abandoned(self, pending: Pending, now: float) -> None:
+        """Record an operation that ended without a reply."""
+        if pending.future.cancelled():
+            self._cancellations += 1
+        elif pending.deadline <= now + TICK_SECONDS:
+            self._timeouts += 1
+
+    def on_reply(self, batch: Sequence[Pending], latency: float, now: float) -> None:
+        """Record a reply, before its results are delivered."""
+        self._latency += SMOOTHING * (latency - self._latency)
+        if batch[0].future.done():
+            for pending in batch:
+                if pending.future.done():
+                    self.on_abandoned(pending, now)
+        if self._timeouts:
+            self.sheds_until = now + EVIDENCE_SECONDS
+        # Occasional cancellations are normal, and must not starve the oldest operations.
+        if 2 * self._cancellations > len(batch):
+            self.newest_first_until = now + EVIDENCE_SECONDS
+        self._timeouts = self._cancellations = 0
+
+    def should_shed(self, pending: Pending, now: float) -> bool:
+        """Return whether to fail an operation instead of sending it, and count it if so.
+
+        A write that may have been applied is never shed, because shedding is a definite failure.
+        """
+        if pending.priority != NORMAL or pending.maybe_applied:
+            return False
+        needed = min(LATENCY_MARGIN * self._latency, (1 - WAIT_SHARE_MIN) * pending.timeout)
+        if pending.deadline - now >= needed:
+            return False
+        self._timeouts += 1
+        return True

@@ -1,0 +1,90 @@
+"""Limits what a link sends to an overloaded leader. Time is passed in.
+
+Even a rejection costs the node the work of receiving the request, so the excess of a spike should
+stay in the clients. Three rules keep it there, and none applies to a healthy group:
+
+- **The window.** An overloaded node reports each frame's queueing delay. The link limits its work
+  in flight so that this delay stays near `REPORTED_DELAY_SECONDS`, as FAST TCP does.
+- **The pause.** After a rejection, the link waits for as long as the node asked.
+- **The retry budget.** Each frame that times out or is rejected spends a token, and each success
+  earns half of one. Without tokens, the link sends one frame at a time. Operations do not fail for
+  lack of tokens, because the last remaining frame is what detects the recovery.
+"""
+
+from math import inf
+from typing import Final
+
+from shardkv.limits import REPORTED_DELAY_SECONDS
+
+WINDOW_MIN: Final = 8
+WINDOW_MAX: Final = 8192
+"""Bounds of the window, in the cost units of admission control. A larger window is lifted."""
+RETRY_TOKENS: Final = 8.0
+TOKENS_PER_SUCCESS: Final = 0.5
+
+
+class Throttle:
+    """The sending limits of one link.
+
+    Attributes:
+        window: A frame may be sent while less than this cost is in flight.
+        is_active: Whether there is a window.
+        in_flight: The cost of the frames in flight. The link maintains it.
+    """
+
+    def __init__(self) -> None:
+        self.window = inf
+        self.is_active = False
+        self.in_flight = 0
+        self.paused_until = -inf
+        self._tokens = RETRY_TOKENS
+
+    @property
+    def is_limiting(self) -> bool:
+        """Whether the window or the retry budget restricts the frames in flight."""
+        return self.is_active or self._tokens <= 0
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether another frame may join those in flight."""
+        return self.in_flight < self.window and (self._tokens > 0 or not self.in_flight)
+
+    @property
+    def frame_cost_max(self) -> float:
+        """The cost at which a frame is closed. Several frames keep the pipeline full."""
+        return max(self.window / 3, WINDOW_MIN)
+
+    def on_success(self, load: int, latency: float, delay: float) -> None:
+        """Record a frame that the node admitted.
+
+        Args:
+            load: The cost in flight when the frame was sent, including its own.
+            delay: The part of `latency` that the node reported as queueing delay.
+        """
+        if self._tokens < RETRY_TOKENS:
+            self._tokens += TOKENS_PER_SUCCESS
+        if not self.is_active and delay <= REPORTED_DELAY_SECONDS:
+            return
+        self.paused_until = -inf
+        if not delay:
+            self._set_window(2 * self.window)
+            return
+        latency = max(latency, delay)
+        wanted = load * (latency - delay + REPORTED_DELAY_SECONDS) / latency
+        if delay > REPORTED_DELAY_SECONDS:
+            self._set_window(min(self.window, wanted))
+        else:
+            self._set_window(max(self.window, min(wanted, 1.5 * load)))
+
+    def on_rejection(self, load: int, retry_at: float) -> None:
+        """Record a frame that the node rejected because of its load."""
+        self.spend_retry_token()
+        self._set_window(min(self.window, load / 2))
+        self.paused_until = max(self.paused_until, retry_at)
+
+    def spend_retry_token(self) -> None:
+        self._tokens = max(0.0, self._tokens - 1)
+
+    def _set_window(self, window: float) -> None:
+        self.is_active = window <= WINDOW_MAX
+        self.window = max(window, WINDOW_MIN) if self.is_active else inf
