@@ -92,6 +92,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} exceeds 250 ms"
+      - alert: ShardkvDiskDegraded
+        expr: shardkv_disk_slow == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is slow: most fsyncs take over 50 ms"
       - alert: ShardkvReplicasDiffer
         expr: shardkv_shards_differing > 0
         for: 15m
@@ -168,6 +174,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is rejecting operations: {{ $labels.why }}"
+      # The average ignores a short spike, and does not start over after a short lull.
+      - alert: ShardkvSheddingLoad
+        expr: avg_over_time(shardkv_shedding_load[5m]) > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is shedding load most of the time"
       - alert: ShardkvHttpErrors
         expr: |
           sum by (job, instance) (

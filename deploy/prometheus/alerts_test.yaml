@@ -216,6 +216,30 @@ tests:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "p99 fsync latency on n1 exceeds 250 ms"}
 
+  - name: a disk that stays slow fires an alert, but a slow minute does not
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_disk_slow{instance="n1"}', values: "1x10"}
+      - {series: 'shardkv_disk_slow{instance="n2"}', values: "0x4 1 1 0x3"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: ShardkvDiskDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations: {summary: "the disk of n1 is slow: most fsyncs take over 50 ms"}
+
+  - name: sustained load shedding fires an alert despite a lull, but a spike does not
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_shedding_load{instance="n1"}', values: "1x6 0 1 1"}
+      - {series: 'shardkv_shedding_load{instance="n2"}', values: "0x5 1 1 0 0"}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: ShardkvSheddingLoad
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations: {summary: "n1 is shedding load most of the time"}
+
   - name: a disk is nearly full
     interval: 1m
     input_series:
@@ -297,14 +321,14 @@ tests:
   - name: sustained rejection of operations fires an alert
     interval: 1m
     input_series:
-      - {series: 'shardkv_operations_rejected_total{why="node_full", instance="n1"}', values: "0+300x15"}
-      - {series: 'shardkv_operations_rejected_total{why="node_full", instance="n2"}', values: "0 30 30x14"}
+      - {series: 'shardkv_operations_rejected_total{why="overloaded", instance="n1"}', values: "0+300x15"}
+      - {series: 'shardkv_operations_rejected_total{why="overloaded", instance="n2"}', values: "0 30 30x14"}
     alert_rule_test:
       - eval_time: 12m
         alertname: ShardkvTurnsAway
         exp_alerts:
-          - exp_labels: {severity: warning, instance: n1, why: node_full}
-            exp_annotations: {summary: "n1 is rejecting operations: node_full"}
+          - exp_labels: {severity: warning, instance: n1, why: overloaded}
+            exp_annotations: {summary: "n1 is rejecting operations: overloaded"}
 
   # Tests start at time 0, so a backup at -93300 becomes 26 hours old after five minutes.
   - name: an old backup fires one alert until the next backup, even if a node has a stale time

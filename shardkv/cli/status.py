@@ -598,14 +598,17 @@ class StatusView:
         return table
 
     def _health_cell(self, liveness: NodeLiveness, state: str) -> Text:
-        """Return a node's health, followed by any unusual process, placement or disk state."""
+        """Return a node's health, and any unusual process, placement, disk or load state."""
         placement = self.states.get(liveness.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
         reported = self.report.nodes if self.report is not None else ()
         disk = next((disk_problems(one) for one in reported if one.node == liveness.node), ())
         words = Text(liveness.state, style=STYLES[liveness.state])
-        return words.append("".join(f", {word}" for word in (state, service, *disk) if word))
+        labels = {Kind.DISK_SLOW: "disk slow", Kind.SHEDDING_LOAD: "shedding load"}
+        found = [labels.get(one.kind) for one in self.findings if one.node == liveness.node]
+        notes = dict.fromkeys((state, service, *disk, *found))
+        return words.append("".join(f", {note}" for note in notes if note))
 
     def _group_table(self) -> Table:
         table = _table("\ngroups", ("group", "leader", "term", "config", "applied (lag)", "shards"))

@@ -150,6 +150,8 @@ def _node_table(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
             health.append(f" {seen:.0f}s")
         elif node["roomy"] is False or node["quick"] is False:
             health.append(" full" if node["roomy"] is False else " slow", style="yellow")
+        elif node.get("shedding"):
+            health.append(" shed", style="yellow")
         table.add_row(
             node["node"],
             health,

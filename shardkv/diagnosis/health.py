@@ -67,6 +67,7 @@ class Kind(StrEnum):
     NO_CONFIGURATION = auto()
     DISK_FULL = auto()
     DISK_SLOW = auto()
+    SHEDDING_LOAD = auto()
     LINK_BROKEN = auto()
     NO_LEADER = auto()
     LOG_STALLED = auto()
@@ -204,6 +205,9 @@ def _performance(node: str, progress: NodeProgress, health: NodeHealth | None) -
     These are only warnings. The node still serves, and taking it out of service would put its load
     on the others.
     """
+    if progress.is_shedding:
+        text = f"{node} is shedding load: it receives more requests than it can serve"
+        yield Finding(Kind.SHEDDING_LOAD, WARNING, text, node)
     if progress.disk.slow_ms:
         text = f"{node} has a slow disk: most fsyncs take over {progress.disk.slow_ms} ms"
         yield Finding(Kind.DISK_SLOW, WARNING, text, node)

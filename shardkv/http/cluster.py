@@ -77,15 +77,16 @@ def cluster_document(
         number: The document's sequence number.
         locations: The nodes whose data directories are known.
     """
+    found = Survey(now.seen, {}, view, tuple(locations))
+    findings = _findings(found, before, now)
     shares = node_shares(view, now.seen)
     nodes = [
         _node_json(name, view, before, now)
         | share_json(shares.get(name), now.disks.get(name), now.progress.get(name))
+        | _performance_json(name, findings)
         for name in now.seen
     ]
     outages = {one.gid: one for one in find_outages(now.seen, members_of(view))}
-    found = Survey(now.seen, {}, view, tuple(locations))
-    findings = _findings(found, before, now)
     commands = found.commands
     groups = [
         _group_json(gid, now)
@@ -189,6 +190,18 @@ def _health_json(name: str, report: HealthReport | None) -> dict[str, Any]:
         "roomy": None if known is None else bool(known.has_disk_space),
         "quick": None if known is None else bool(known.is_disk_fast),
     }
+
+
+def _performance_json(name: str, findings: Iterable[Finding]) -> dict[str, bool]:
+    """Return whether a node is shedding load, and override `quick` if its disk is slow.
+
+    The controller's leader knows only of disks that are slower than others.
+    """
+    kinds = {one.kind for one in findings if one.node == name}
+    document = {"shedding": Kind.SHEDDING_LOAD in kinds}
+    if Kind.DISK_SLOW in kinds:
+        document["quick"] = False
+    return document
 
 
 def _load_pair(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, NodeLoad] | None:

@@ -194,6 +194,17 @@ def _node_metrics(status: NodeStatus, findings: list[Finding]) -> Iterator[Famil
         "group",
         [(one.gid, int(one.gid in stalled)) for one in status.replicas],
     )
+    kinds = {one.kind for one in findings}
+    yield _gauge(
+        "shardkv_disk_slow",
+        "1 while most fsyncs of the Raft log have taken over 50 ms for at least 5 seconds.",
+        int(Kind.DISK_SLOW in kinds),
+    )
+    yield _gauge(
+        "shardkv_shedding_load",
+        "1 if the node has shed load within the last few seconds.",
+        int(Kind.SHEDDING_LOAD in kinds),
+    )
     ready = not texts(findings, ERROR, PENDING)
     yield _gauge("shardkv_ready", "1 if the node is ready according to /readyz.", int(ready))
     yield _gauge(
@@ -304,6 +315,10 @@ def _http(http: HttpStats) -> Iterator[Family]:
     yield _gauge("shardkv_http_watchers", "Number of clients reading /events.", http.watchers)
 
 
+_REJECTION_REASONS: Final = ("expired", "group_late", "no_room", "overloaded")
+"""These are exported from the start, so that `rate` counts the first rejections too."""
+
+
 def _operation_metrics(node: RunningNode) -> Iterator[Family]:
     service = node.assembly.service
     meter = service.metrics
@@ -323,6 +338,16 @@ def _operation_metrics(node: RunningNode) -> Iterator[Family]:
         "shardkv_operations_in_flight", "Number of operations in flight.", service.operations
     )
     yield _gauge(
+        "shardkv_admission_queued",
+        "Number of requests waiting in the admission queues.",
+        meter.admission.queued,
+    )
+    yield _gauge(
+        "shardkv_admission_delay_seconds",
+        "Longest current queueing delay of the admission queues.",
+        meter.admission.queue_seconds,
+    )
+    yield _gauge(
         "shardkv_watches",
         "Number of watches waiting for a change, counted once for each watched group that "
         "this node leads.",
@@ -338,7 +363,7 @@ def _operation_metrics(node: RunningNode) -> Iterator[Family]:
         "shardkv_operations_rejected",
         "Operations rejected before they had any effect, by reason.",
         "why",
-        sorted({"node_full": 0, "group_late": 0, "no_room": 0, **meter.rejected}.items()),
+        sorted((dict.fromkeys(_REJECTION_REASONS, 0) | meter.rejected).items()),
     )
     yield _histograms(
         "shardkv_apply_seconds",

@@ -147,4 +147,5 @@ def findings_of(status: NodeStatus, node: RunningNode | None) -> list[Finding]:
     if node is None:
         return local_findings(status)
     synced = () if node.event_recorder is None else node.event_recorder.synced_groups
-    return local_findings(status, node.view, synced, node_progress(node.host))
+    progress = node_progress(node.host, node.assembly.service.metrics.admission)
+    return local_findings(status, node.view, synced, progress)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Final, Protocol
 
+from labrpc.admission.control import AdmissionControl
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.core.membership import members
@@ -32,6 +33,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.replica_moves import quorum_risk
 from shardkv.cluster.healing.slow_disks import disk_speed
 from shardkv.diagnosis.health import STALL_SECONDS
+from shardkv.group.server.service import StoreService
 from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
@@ -77,6 +79,11 @@ class Groups(Protocol):
     @property
     def client(self) -> ControllerClient:
         """The node's controller client."""
+        ...
+
+    @property
+    def service(self) -> StoreService:
+        """The service that handles the node's client requests."""
         ...
 
     async def start(self, gid: GroupId) -> None:
@@ -157,8 +164,8 @@ class AdminService:
         return self._details()._replace(replicas=replicas)
 
     async def _progress(self, _: Empty) -> NodeProgress:
-        moves = self._groups.moves()
-        return node_progress(self._host)._replace(siblings=self._siblings, moves=moves)
+        progress = node_progress(self._host, self._groups.service.metrics.admission)
+        return progress._replace(siblings=self._siblings, moves=self._groups.moves())
 
     async def _set_move_budget(self, request: SetMoveBudget) -> NodeProgress:
         if not 1 <= request.percent <= 100:
@@ -409,12 +416,19 @@ class AdminService:
         )
 
 
-def node_progress(host: Host) -> NodeProgress:
-    """Return the evidence for the health diagnosis that `NodeStatus` lacks."""
+def node_progress(host: Host, admission: AdmissionControl | None = None) -> NodeProgress:
+    """Return the evidence for the health diagnosis that `NodeStatus` lacks.
+
+    Args:
+        admission: Needed only for warnings. Readiness does not depend on it.
+    """
     led = [replica for replica in host.replicas.values() if replica.is_leader]
     waits = [(replica.gid, int(1000 * replica.measure_log_wait())) for replica in led]
     return NodeProgress(
-        int(host.has_disk_space()), tuple(waits), disk=disk_speed(host.disk_monitor)
+        int(host.has_disk_space()),
+        tuple(waits),
+        disk=disk_speed(host.disk_monitor),
+        is_shedding=int(admission is not None and admission.is_shedding),
     )
 
 

@@ -48,6 +48,7 @@ class NodeProgress(NamedTuple):
     siblings: tuple[str, ...] = ()  # the nodes that the same `shardkv auto --processes` runs
     moves: Moves = Moves()
     disk: DiskSpeed = DiskSpeed()
+    is_shedding: int = 0  # 1 if the node has shed load within the last few seconds
 
 
 class Probed(NamedTuple):

@@ -3,7 +3,7 @@ import type { Finding } from '../src/model/documents'
 import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
-import { balanceNotes, cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
+import { balanceNotes, cellOf, groupBadge, groupColour, nextGid, loadBadge, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
 import { viewOf } from '../src/model/places'
 import { cluster, group, held, node, serving, silent } from './documents'
 
@@ -31,6 +31,12 @@ describe('nodes and groups', () => {
     [undefined, silent('n1')],
   ])('the trouble of a node is %s', (text, given) => {
     expect(troubleBadge(given)?.text).toBe(text)
+  })
+
+  it('only a node that reports shedding load gets that badge', () => {
+    expect(loadBadge(node('n1', { shedding: true, quick: false }))).toMatchObject({ tone: 'warn', text: 'shedding load' })
+    expect(loadBadge(node('n1', { shedding: false }))).toBeNull()
+    expect(loadBadge(node('n1'))).toBeNull()
   })
 
   it.each([

@@ -185,7 +185,7 @@ def test_small_cluster_fits_in_80_by_24() -> None:
     serving = [{"shard": s, "holders": [{"gid": 1, "phase": "serving"}]} for s in range(62)]
     found = document(
         [
-            node("n1"),
+            node("n1", shedding=True),
             node("n2", quick=False),
             node("n3", state="silent", health="dead", last_seen_seconds=12.4),
         ],
@@ -204,6 +204,7 @@ def test_small_cluster_fits_in_80_by_24() -> None:
         "reads 0.5/2  writes 0.5/2  fsync 0.5/2",
         "DEAD 12s",
         "ALIVE slow",
+        "ALIVE shed",
         "ctl 1",
         "n1 n2(-17) n3? n4+(-40)",
         "none",

@@ -1,8 +1,10 @@
 """Tests for the rules of the health diagnosis."""
 
+import io
 from datetime import UTC, datetime
 
 import pytest
+from rich.console import Console
 
 from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
 from shardctrler.types import Directory, GroupInfo, NodeAddresses, ShardConfig, View
@@ -23,7 +25,7 @@ from shardkv.diagnosis.survey import Survey
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.protocol.admin import SUPERSEDED, HealthReport, ShardStatus
 from shardkv.protocol.backup import NodeSettings
-from shardkv.protocol.monitoring import NodeProgress
+from shardkv.protocol.monitoring import DiskSpeed, NodeProgress
 from tests.support.node_reports import UUID, members, node, replica
 
 STALLED = NodeProgress(waiting_ms=((1, 11_000),))
@@ -62,6 +64,29 @@ def found(survey: Survey, **evidence: object) -> list[tuple]:
 )
 def test_a_voter_that_does_not_work_is_named(change, kind, severity) -> None:
     assert found(cluster(n3=change)) == [(kind, severity, "n3", 1)]
+
+
+@pytest.mark.parametrize(
+    ("progress", "kind"),
+    [
+        (NodeProgress(is_shedding=1), Kind.SHEDDING_LOAD),
+        (NodeProgress(disk=DiskSpeed(slow_ms=700)), Kind.DISK_SLOW),
+    ],
+)
+def test_load_shedding_and_a_slow_disk_are_only_warnings(progress, kind) -> None:
+    assert found(cluster(), progress={"n1": progress}) == [(kind, WARNING, "n1", None)]
+    assert reasons_not_ready(cluster().seen["n1"], progress=progress) == []
+
+
+def test_status_names_a_node_that_sheds_load_and_has_a_slow_disk() -> None:
+    progress = {"n1": NodeProgress(disk=DiskSpeed(slow_ms=700), is_shedding=1)}
+    view = StatusView(Observation(cluster(), progress), [], at=datetime(2026, 1, 1, tzinfo=UTC))
+    out = io.StringIO()
+
+    Console(file=out, width=200).print(view.render())
+
+    assert out.getvalue().count("ALIVE, shedding load, disk slow") == 1
+    assert "n1 is shedding load" in out.getvalue() and "700 ms" in out.getvalue()
 
 
 def test_a_superseded_replica_is_no_problem_for_the_cluster() -> None:

@@ -26,6 +26,8 @@ export type NodeDocument = {
   health: 'alive' | 'suspect' | 'dead' | null
   roomy: boolean | null
   quick: boolean | null
+  /** Whether the node is shedding load. Nodes up to 0.7.0 omit the field. */
+  shedding?: boolean
   waiting: number | null
   reads_per_second: number | null
   writes_per_second: number | null

@@ -23,8 +23,13 @@ export function troubleBadge(node: NodeDocument): Badge | null {
     return { tone: 'warn', text: 'partitioned', more: 'unreachable from the controller leader' }
   }
   if (node.roomy === false) return { tone: 'bad', text: 'disk full', more: 'too little space for writes, or for a replica to catch up' }
-  if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'transfers leadership to other nodes' }
+  if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'hands leadership to faster nodes, if there are any' }
   return null
+}
+
+/** Returns a badge for a node that is shedding load, or null. It can accompany a slow disk, which may be the cause. */
+export function loadBadge({ shedding }: NodeDocument): Badge | null {
+  return shedding ? { tone: 'warn', text: 'shedding load', more: 'receives more requests than it can serve' } : null
 }
 
 /** The placement state of a node that is out of service, or null. */

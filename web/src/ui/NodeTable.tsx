@@ -1,7 +1,7 @@
 import type { NodeDocument } from '../model/documents'
 import { bytes, count, duration, milliseconds, NONE, rate } from '../model/format'
 import { isUneven, shareLabel } from '../model/rebalancing'
-import { groupColour, groupName, keptBadge, nodeBadge, placementBadge, troubleBadge } from '../model/view'
+import { groupColour, groupName, keptBadge, loadBadge, nodeBadge, placementBadge, troubleBadge } from '../model/view'
 import { BadgeView, Scroller } from './parts'
 import { useKnown } from './store'
 
@@ -38,6 +38,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
 
 function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: string | undefined }) {
   const trouble = troubleBadge(node)
+  const load = loadBadge(node)
   const placement = placementBadge(node)
   const kept = keptBadge(node)
   return (
@@ -49,6 +50,7 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
       <td>
         <BadgeView badge={nodeBadge(node)} />
         {trouble !== null && <div><BadgeView badge={trouble} /></div>}
+        {load !== null && <div><BadgeView badge={load} /></div>}
         {placement !== null && <div><BadgeView badge={placement} /></div>}
         {kept !== null && <div><BadgeView badge={kept} /></div>}
       </td>
