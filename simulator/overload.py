@@ -1,11 +1,13 @@
 """Overload test: a healed cluster must regain its throughput after a load spike (L10).
 
-CPU time is free in virtual time, so the bottlenecks here are slow disks and links with little
+CPU time is free in a random run, so the bottlenecks here are slow disks and links with little
 capacity beyond the normal clients and the heartbeats. The number of clients then grows by a factor
 of `LOAD_FACTOR`, and each client times out and retries before a slow disk can respond. This can
 keep a store down long after the spike, because it works on abandoned requests while their retries
 add more (Bronson et al., *Metastable failures*, HotOS 2021). After the spike, the normal clients
 must regain their earlier goodput.
+
+This test ends a random run, with its topology and settings. `spikes/` overloads the CPU instead.
 """
 
 import asyncio

@@ -14,7 +14,6 @@ from raft.host.host import CompactionConfig
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardId
 from simulator.cluster import SimCluster
-from simulator.operator import REQUEST_SECONDS
 from simulator.spikes.backlog import held_bytes, recording_request_sizes
 from simulator.spikes.bulk_work import BulkWork
 from simulator.spikes.control import Holder, failed_control_calls
@@ -98,19 +97,18 @@ class SpikeRun:
             await holder.acquire()
         if self._load.has_bulk_work:
             await self._bulk.prepare()
-        keys = [f"warm-up {number}" for number in range(10 * SHARDS)]
+        keys = [f"warm-up {number}" for number in range(1000)]
         by_shard = dict(zip(await self._clerks[0].shards_of(keys), keys, strict=True))
+        assert len(by_shard) == SHARDS, "opening sessions would lower the measured capacity"
         rows = dict.fromkeys(by_shard.values(), "")
         await asyncio.gather(*[clerk.put_many(rows) for clerk in self._clerks])
 
     async def _measure_capacity(self) -> None:
         sizes: list[int] = []
-        began = self._now()
         with recording_request_sizes(sizes):
-            successes = await self._busy.run_closed_loop(CAPACITY_SECONDS)
-        seconds = self._now() - began
-        self._report.capacity = successes / seconds
-        self._bytes_per_second = sum(sizes) / seconds
+            successes, capacity = await self._busy.run_closed_loop(CAPACITY_SECONDS)
+        self._report.capacity = capacity
+        self._bytes_per_second = capacity * sum(sizes) / successes
 
     def _activities(self) -> list[Awaitable[None]]:
         """Return everything that runs from the start of the spike."""
@@ -162,9 +160,9 @@ class SpikeRun:
         while self._now() < until:
             shard = ShardId(rng.randrange(SHARDS))
             try:
-                owner = (await admin.query(timeout=REQUEST_SECONDS)).shards[shard]
+                owner = (await admin.query()).shards[shard]
                 to = rng.choice([gid for gid in cluster.gids if gid != owner])
-                await admin.move(shard, to, timeout=REQUEST_SECONDS)
+                await admin.move(shard, to)
             except ShardCtrlerError as error:
                 cluster.observer.trace(f"admin: {type(error).__name__}")
             else:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
+from statistics import fmean
 from typing import Final, NamedTuple
 
 from shardkv.client.clerk import Clerk
@@ -42,17 +43,24 @@ class Traffic:
         self._rng = rng
         self._now = asyncio.get_running_loop().time
 
-    async def run_closed_loop(self, seconds: float) -> int:
-        """Keep the load's concurrency in flight for `seconds`, and count the successes."""
-        until = self._now() + seconds
+    async def run_closed_loop(self, seconds: float) -> tuple[int, float]:
+        """Keep the load's concurrency in flight for `seconds`, and wait for the last responses.
 
-        async def work() -> int:
+        Returns:
+            The successes, and their rate per second. The rate is based on the workers' mean
+            duration, so that one slow request at the end does not lower it.
+        """
+        began = self._now()
+
+        async def work() -> tuple[int, float]:
             successes = 0
-            while self._now() < until:
+            while self._now() < began + seconds:
                 successes += await self._send(self._rng.choice(self._clerks), CLOSED_LOOP_TIMEOUT)
-            return successes
+            return successes, self._now() - began
 
-        return sum(await asyncio.gather(*[work() for _ in range(self._load.concurrency)]))
+        workers = await asyncio.gather(*[work() for _ in range(self._load.concurrency)])
+        total = sum(successes for successes, _ in workers)
+        return total, total / fmean(duration for _, duration in workers)
 
     async def offer(self, rate: float, seconds: float, *, after: float = 0.0) -> None:
         """Start requests as a Poisson process with this rate, and wait until all have ended."""
