@@ -221,6 +221,10 @@ class VirtualLoop(base_events.BaseEventLoop):
         cpu = self._cpus.get(handle._context.get(PROCESS, ""))
         if cpu is None or handle._context is cpu.context:
             return False
+        if isinstance(handle, _Timer):
+            # A timer that fires early by the resolution may set itself again. The CPU's own
+            # callbacks would then keep the loop from becoming idle and advancing the clock.
+            self._now = max(self._now, handle.when())
         cpu.enqueue(handle, is_message=type(handle) is _Message)
         return True
 

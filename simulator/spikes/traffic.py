@@ -66,10 +66,11 @@ class Traffic:
         """Start requests as a Poisson process with this rate, and wait until all have ended."""
         at = self._now() + after
         until = at + seconds
-        async with asyncio.TaskGroup() as requests:
-            while (at := at + self._rng.expovariate(rate)) < until:
-                await asyncio.sleep(at - self._now())
-                requests.create_task(self._request())
+        requests = []
+        while (at := at + self._rng.expovariate(rate)) < until:
+            await asyncio.sleep(at - self._now())
+            requests.append(asyncio.create_task(self._request()))
+        await asyncio.gather(*requests)
 
     async def burst(self, requests: int) -> None:
         """Start this many requests at once, and wait until all have ended."""

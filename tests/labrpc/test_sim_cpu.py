@@ -91,6 +91,16 @@ def test_a_timer_can_be_canceled_while_it_waits_for_the_cpu(world: World) -> Non
     assert world.run() == [("busy", 0)]
 
 
+def test_a_timer_never_fires_before_its_deadline(world: World) -> None:
+    times: list[float] = []
+    for deadline in (0.3, 0.1 + 0.2):  # closer together than the loop's resolution
+        world.send("a", deadline, lambda: times.append(world.loop.time()))
+
+    world.run()
+
+    assert times[1] >= 0.1 + 0.2
+
+
 def test_a_pause_suspends_the_callbacks_that_wait_for_the_cpu(world: World) -> None:
     world.send("a", 0, world.work, "busy", 5)
     world.send("a", 1, world.work, "waiting")
