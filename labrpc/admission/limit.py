@@ -94,6 +94,23 @@ class ConcurrencyLimit:
         if now - self._round_started_at >= ROUND_SECONDS:
             self._end_round(now)
 
+    def check_onset(self, oldest_age: float, running: int, now: float) -> None:
+        """Apply the limit at once if a flood keeps the loop from finishing any round.
+
+        Args:
+            oldest_age: For how long the oldest running request has run.
+        """
+        # Asking early starts the measurement, so that it is ready when it is needed.
+        if oldest_age < TARGET_SECONDS / 4 or not self._is_lagging():
+            return
+        if oldest_age > self.acceptable_latency:
+            self._engage(max(running / 2, COST_MIN), now)
+
+    def _engage(self, cost: float, now: float) -> None:
+        self.is_engaged = True
+        self.reached_at = now
+        self.cost = cost
+
     def _end_round(self, now: float) -> None:
         self.latency = self._total_seconds / self._finished
         self._baseline = min(self._baseline, self.latency)
@@ -122,9 +139,7 @@ class ConcurrencyLimit:
             or self.latency > HARMFUL_SECONDS
         )
         if is_harmful and self._was_slow:
-            self.is_engaged = True
-            self.reached_at = now
-            self.cost = self._sustainable_cost(now)
+            self._engage(self._sustainable_cost(now), now)
         self._was_slow = is_slow
 
     def _adjust(self, now: float) -> None:

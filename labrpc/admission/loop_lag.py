@@ -14,6 +14,7 @@ class LoopLag:
     """Runs a timer for a while after each query, so that a healthy process pays nothing."""
 
     def __init__(self) -> None:
+        self._due = 0.0
         self._watch_until = 0.0
         self._is_watching = False
         self._late_share = 0.0
@@ -26,17 +27,18 @@ class LoopLag:
             self._is_watching = True
             self._late_share = 0.0
             self._schedule_probe(loop)
-        return self._late_share > 0.5
+        return self._late_share > 0.5 or loop.time() > self._due + PROBE_SECONDS
 
     def _schedule_probe(self, loop: asyncio.AbstractEventLoop) -> None:
-        due = loop.time() + PROBE_SECONDS
-        loop.call_at(due, self._on_probe, loop, due)
+        self._due = loop.time() + PROBE_SECONDS
+        loop.call_at(self._due, self._on_probe, loop)
 
-    def _on_probe(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
+    def _on_probe(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
-        is_late = now - due > LAG_SECONDS
+        lag = max(0.0, now - self._due)
+        is_late = lag > LAG_SECONDS
         # A sample stands for the time since the previous one, so a long wait weighs more.
-        weight = min(1.0, SMOOTHING * (1 + max(0.0, now - due) / PROBE_SECONDS))
+        weight = min(1.0, SMOOTHING * (1 + lag / PROBE_SECONDS))
         self._late_share += weight * (is_late - self._late_share)
         self._is_watching = now < self._watch_until
         if self._is_watching:

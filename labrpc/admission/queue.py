@@ -23,7 +23,7 @@ from itertools import count
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import TARGET_SECONDS, ConcurrencyLimit
+from labrpc.admission.limit import COST_MIN, TARGET_SECONDS, ConcurrencyLimit
 from labrpc.calls import BULK, CONTROL, Caller
 
 BULK_CHARGE: Final = 4
@@ -141,6 +141,9 @@ class AdmissionQueue:
     def try_admit(self, cost: int, caller: Caller) -> Ticket | None:
         """Return a ticket if the request may start now."""
         now = self._loop.time()
+        if self._running_cost > COST_MIN and not self.limit.is_engaged:
+            oldest = next(iter(self._running))
+            self.limit.check_onset(now - oldest.started_at, self._running_cost, now)
         must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
         if must_wait and caller.priority != CONTROL:
             return None

@@ -39,6 +39,9 @@ CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
 """The bytes that one bulk call may have in flight, so that other callers are not rejected."""
 CHUNK_BYTES_MAX: Final = 60 * KIB
 """The size limit of a chunk, which is about that of a full log entry of single puts."""
+BULK_ROWS: Final = 256
+BULK_BYTES: Final = 1024 * KIB
+"""From either size, a call without a timeout of its own yields and waits during overload."""
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
@@ -115,6 +118,10 @@ class Wave:
             if (total := total + size) >= CONCURRENT_BYTES_MAX:
                 break
         self.outcomes: list[Any] = [None] * len(self._sizes)
+
+    @property
+    def is_large(self) -> bool:
+        return len(self._sizes) >= BULK_ROWS or sum(self._sizes) >= BULK_BYTES
 
     async def run(self, timeout: float | None) -> None:
         alone = [self._send_one(at, row, timeout) for at, row in self._others.items()]

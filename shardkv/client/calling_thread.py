@@ -39,6 +39,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from labrpc.clock import monotonic
 from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address
+from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.clerk import Clerk, reject_file_head
@@ -65,6 +66,7 @@ from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
 
 if TYPE_CHECKING:
+    from labrpc.grpc.client.blocking import BlockingConnection
     from labrpc.grpc.client.blocking_pool import BlockingPool
 
 THREADS_MAX: Final = 8
@@ -89,6 +91,11 @@ class _Unfinished(NamedTuple):
     link: LeaderLink
     attempt: Attempt
     deadline: float
+    late: "list[BlockingConnection]"
+    """The connection, if any, on which the attempt's reply may still arrive.
+
+    The event loop removes it, so that an exception's stack frames cannot keep it open.
+    """
 
 
 class CallingThread:
@@ -354,6 +361,7 @@ class CallingThread:
         if (connection := self._pool.borrow(leader)) is None:
             return _NOT_SENT
         reply: Reply | RpcError | BadFrame
+        late: list[BlockingConnection] = []
         try:
             is_write = pending.op is not None
             if is_write and not engine.borrow_session(pending, started + self._clock_offset):
@@ -363,18 +371,23 @@ class CallingThread:
             # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
             wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
             is_replaced = partial(self._is_replaced, link.gid, leader, started)
-            reply = link.decode(batch, connection.call(link.method, frame, wait, is_replaced))
+            late_seconds = int(seconds) + 1 if seconds > wait else 0
+            body = connection.call(link.method, frame, wait, is_replaced, late_seconds)
+            reply = link.decode(batch, body)
             if (latency := connection.used_at - started) > LATE_SECONDS_MIN:
                 self._call_soon(self._leaders.record_slow_reply, link.gid, latency)
         except (RpcError, BadFrame) as failure:
             reply = failure.with_traceback(None)  # Its stack frames would keep the connection open.
             reply.__context__ = None
+            if connection.is_reply_due:
+                late.append(connection)
         # Raised by a signal handler. Abandon the write, as a cancellation would.
         except BaseException:
             engine.return_session(pending)
             raise
         finally:
-            self._pool.release(connection)
+            if not late:
+                self._pool.release(connection)
             del connection  # The caller may keep an exception, and with it this stack frame.
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
@@ -392,7 +405,7 @@ class CallingThread:
                 assert error is not None, result
                 raise error
         attempt = Attempt(leader, len(frame), reply, monotonic() - started)
-        return _Unfinished(link, attempt, started + seconds)
+        return _Unfinished(link, attempt, started + seconds, late)
 
     def _is_replaced(self, gid: GroupId, leader: Address, started: float) -> bool:
         """Return whether a silent leader has a successor, and have the event loop look for one."""
@@ -425,12 +438,29 @@ class CallingThread:
         link: LeaderLink,
         attempt: Attempt,
         deadline: float,
+        late: "list[BlockingConnection]",
     ) -> asyncio.Future[Any]:
         if isinstance(attempt.outcome, Unknown | Unreachable):
             self._pool.drop_idle(attempt.to)
         pending.future = self._loop.create_future()
         pending.future.add_done_callback(lambda _: self._prepare_next_call(engine, pending))
+        if late:
+            connection = late.pop()
+            reading = start_background_task(
+                self._accept_late_reply(pending, link, attempt, connection),
+                "failed to read a late reply",
+            )
+            reading.add_done_callback(lambda _: connection.abort())
+            pending.future.add_done_callback(lambda _: reading.cancel())
         return engine.resume(pending, link, attempt, deadline - monotonic())
+
+    async def _accept_late_reply(
+        self, pending: Pending, link: LeaderLink, attempt: Attempt, connection: "BlockingConnection"
+    ) -> None:
+        started = self._loop.time() - attempt.seconds
+        with suppress(RpcError):  # The engine is already retrying the operation.
+            body = await connection.read_late_reply()
+            link.handle_late_reply(attempt.to, [pending], started, body)
 
     def _prepare_next_call(self, engine: Operations, finished: Pending) -> None:
         """Prepare what the next call to the same shard will borrow."""

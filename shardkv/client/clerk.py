@@ -23,6 +23,7 @@ from os import PathLike
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
 
+from labrpc.calls import BULK
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import (
@@ -43,6 +44,7 @@ from shardkv.client.engine.arguments import (
 from shardkv.client.engine.cluster_view import Controller
 from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
+from shardkv.client.engine.priority import PRIORITY, prioritized
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
@@ -1564,7 +1566,9 @@ class Store(metaclass=WithMovedMembers):
         while (
             wave := Wave(self._internals, self.put, islice(rest, CONCURRENT_KEYS_MAX), session)
         ).outcomes:
-            await wave.run(timeout)
+            is_bulk = timeout is None and (wave.is_large or bool(outcomes))
+            with prioritized(BULK if is_bulk else PRIORITY.get()):
+                await wave.run(timeout)
             outcomes += wave.outcomes
         return outcomes
 

@@ -6,6 +6,7 @@ One marks the keys without a TTL (`protocol/export_pages.py`), and one finds the
 from collections.abc import AsyncIterator
 from typing import Any
 
+from labrpc.calls import BULK
 from shardkv.client.listing import ListOptions, Lists, scan_visible
 from shardkv.client.stores import ExportSource
 from shardkv.client.user_keys import ExportFetcher
@@ -17,6 +18,7 @@ from shardkv.protocol.lists import ListEntry
 async def list_for_export(lists: Lists, options: ListOptions) -> AsyncIterator[ListEntry]:
     """See `ClientInternals.list_for_export`."""
     pages = ExportFetcher(lists.network, options)
+    pages.priority = BULK
     shards = await lists.shards_of(pages, options.prefix)
     async for rows in scan_visible(pages, shards, options.prefix):
         for row in rows:

@@ -14,8 +14,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
+from labrpc.calls import BULK
 from raft import file_checks
 from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.engine.priority import prioritized
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.import_pacing import ImportPacer
@@ -111,7 +113,9 @@ class Importer:
         while batch := await asyncio.to_thread(_next_batch, rest):
             await asyncio.sleep(self._pause)
             self._batch, started = batch, clock()
-            omitted = await self._writer.put_all({record.key: record for record in batch}.values())
+            distinct = {record.key: record for record in batch}.values()
+            with prioritized(BULK):
+                omitted = await self._writer.put_all(distinct)
             self._batch, size = (), sum([len(record.value) for record in batch])
             self._pause = self._pacer.pause_after(clock() - started, len(batch), size)
             self.rows += len(batch)
@@ -133,8 +137,9 @@ class Importer:
         while parts:
             part = parts.pop()
             files = self._store.files
-            if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
-                self.size += part.size
+            with prioritized(BULK):
+                if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
+                    self.size += part.size
             self.rows += 1
             self._advance(1)
             await self.write(until_next_file())
@@ -239,7 +244,8 @@ async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[
         )
 
     rereads = (current(row) for row in page if not isinstance(row, KnownTtlRow))
-    checked = iter(await gather_all(rereads))
+    with prioritized(BULK):
+        checked = iter(await gather_all(rereads))
     rows = [
         RowToExport(row, row.ttl) if isinstance(row, KnownTtlRow) else next(checked) for row in page
     ]

@@ -28,6 +28,7 @@ from typing import ClassVar, Final, NamedTuple
 
 import msgpack
 
+from labrpc.calls import BULK, annotate
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address
 from raft.types import GroupId
@@ -35,11 +36,12 @@ from shardctrler.types import ShardId, View
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.attempt_timeout import AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route, raise_if_final
+from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.selection import Selection
 from shardkv.consistency import Consistency, ReadConsistency, reading
-from shardkv.errors import InvalidArgument, ShardKVError, TooStale, Unavailable
+from shardkv.errors import InvalidArgument, RequestShed, ShardKVError, TooStale, Unavailable
 from shardkv.limits import (
     FRAME_OPERATIONS_MAX,
     KEY_BYTES_MAX,
@@ -47,6 +49,7 @@ from shardkv.limits import (
     MIB,
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
+    RETRY_SECONDS,
 )
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
@@ -126,6 +129,8 @@ class PageFetcher:
         self._network = network
         self._options = options
         self.bounds = options.bounds
+        self.priority = PRIORITY.get()
+        self._was_shed = False  # Whether a node was too busy for a page of the latest round.
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(network.rng)
         self._any_replica = options.reading.consistency is not Consistency.LINEARIZABLE
@@ -172,6 +177,7 @@ class PageFetcher:
                 continue
             groups = self._route.by_group(view, missing)
             requests = []
+            self._was_shed = False
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
                 # Every group may have keys under every common prefix.
@@ -189,6 +195,8 @@ class PageFetcher:
                 if run.shards and self.progress_renews_timeout:
                     until = self._loop.time() + self._options.timeout
                 actions.append(RetryAction.RETRY_NOW if run.shards else action)
+            if self._was_shed and self.priority == BULK:
+                until = self._loop.time() + RETRY_SECONDS + self._options.timeout
             refresh = RetryAction.REFRESH in actions
             if RetryAction.RETRY_NOW not in actions:
                 await self._back_off(until)
@@ -203,9 +211,11 @@ class PageFetcher:
             raise self._timeout_error() from None
 
     async def _back_off(self, until: float) -> None:
-        # Start the diagnosis now, so that it is ready for the error message.
-        self._network.outage()
-        pause = self._backoff.next()
+        if self._was_shed:
+            pause = RETRY_SECONDS + self._backoff.next()
+        else:
+            self._network.outage()  # Start the diagnosis, so that it is ready for the error.
+            pause = self._backoff.next()
         if self._loop.time() + pause > until:
             raise self._timeout_error()
         await asyncio.sleep(pause)
@@ -215,6 +225,8 @@ class PageFetcher:
             known = self._age_ms < UNKNOWN_AGE_MS
             age = self._age_ms / 1000 if known else None
             return TooStale(self._options.reading.age_ms_max / 1000, age)
+        if self._was_shed:
+            return RequestShed(self.timeout_message.format(about=" (the nodes are overloaded)"))
         outage = self._network.outage()
         failure = outage or self._route.failure
         about = f" ({failure})" if failure else ""
@@ -243,8 +255,10 @@ class PageFetcher:
         # Half of the time is reserved for another member, unless the link may be slow.
         left = (until - started) / (1 if timeout.seconds > CALL_SECONDS else 2)
         method, request = self._encode(frame)
+        seconds = min(timeout.seconds, left)
+        annotated = annotate(method, self.priority, started + seconds)
         try:
-            body = await self._route.call(gid, to, method, request, min(timeout.seconds, left))
+            body = await self._route.call(gid, to, annotated, request, seconds)
             reply = self._decode(method, body, len(cursors))
         except (RpcError, BadFrame) as error:
             raise_if_final(error)
@@ -262,6 +276,10 @@ class PageFetcher:
         self._unresponsive.pop(gid, None)
         timeout.record_response(self._loop.time() - started)
         self._page_bytes = min(2 * self._page_bytes, PAGE_BYTES_MAX)
+        if reply.status is Status.BUSY:  # Another member may have time, but this one still leads.
+            self._was_shed = True
+            self._route.rotate_member(gid)
+            return NO_RUN, RetryAction.BACK_OFF
         if not self._is_usable(reply, len(cursors)):
             reason = f"cannot serve group {gid} at the moment"
             return self._on_member_failed(gid, to, reason, members)

@@ -19,12 +19,14 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from labrpc.calls import BULK
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.priority import prioritized
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.key_range import KeyRange
@@ -185,6 +187,10 @@ class RangeDelete:
         """
         if self._keys.is_empty:
             return 0
+        with prioritized(BULK):
+            return await self._delete_range()
+
+    async def _delete_range(self) -> int:
         try:
             pinned = pinned_shard(await self._engine.routing(self._timeout), self._keys.prefix)
             config = self._engine.config

@@ -10,8 +10,9 @@ Invariants:
 
 - **A late reply is never matched to another call.** `is_reusable` is false from before the first
   byte of a request is sent until its whole reply has been read. A call that finishes in any other
-  way, for example by a timeout or an exception from a signal handler, leaves it false permanently.
-  Request IDs only need to differ from the previous one, as a second check.
+  way, for example by a timeout or an exception from a signal handler, leaves it false, unless
+  `read_late_reply` reads the rest. Request IDs only need to differ from the previous one, as a
+  second check.
 - **A descriptor is never closed while a thread may use it.** `abort` only shuts the socket down.
   The descriptor is closed when the last reference to the connection is dropped.
 - **A forked child never uses or shuts down its parent's sockets.** It closes its copies of the
@@ -77,6 +78,7 @@ class BlockingConnection:
 
     Attributes:
         is_reusable: Whether every request so far has received its reply.
+        is_reply_due: Whether the latest request was sent, and none of its reply was read.
         is_retired: Whether the connection must not be borrowed again.
         peer: The process that completed the handshake.
         used_at: When the latest call finished, by `labrpc.clock.monotonic`.
@@ -85,6 +87,7 @@ class BlockingConnection:
     def __init__(self, address: str, connected: socket.socket) -> None:
         self.address = address
         self.is_reusable = True
+        self.is_reply_due = False
         self.is_retired = False
         self.peer = Peer("", "")
         self.used_at = monotonic()
@@ -99,12 +102,18 @@ class BlockingConnection:
         _connections.add(self)
 
     def call(
-        self, method: str, body: bytes, timeout: float, should_give_up: Callable[[], bool] = _never
+        self,
+        method: str,
+        body: bytes,
+        timeout: float,
+        should_give_up: Callable[[], bool] = _never,
+        late_seconds: int = 0,
     ) -> bytes:
         """Make one call on this thread. Results and errors are those of `Transport.call`.
 
         Args:
             should_give_up: Asked while the peer is silent. True ends the call with `Unknown`.
+            late_seconds: If not 0, the server replies for this long, even after the timeout.
         """
         now = monotonic()
         self.is_reusable = False
@@ -114,8 +123,11 @@ class BlockingConnection:
         self._request_id = number = 3 - self._request_id
         deadline = now + timeout
         try:
-            self._send(_request_head(number, method, timeout, len(body)) + body, deadline)
+            head = _request_head(number, method, late_seconds or timeout, len(body))
+            self._send(head + body, deadline)
+            self.is_reply_due = True
             data = self._read(deadline)
+            self.is_reply_due = False
             if not data.startswith(head := _reply_head(number, len(data))):
                 return self._parse_reply(self._read_message(data, deadline))
         except (ConnectionBroken, DecodeError) as error:
@@ -237,6 +249,23 @@ class BlockingConnection:
         return plain
 
     # On the event loop
+
+    async def read_late_reply(self) -> bytes:
+        """Wait for the reply that is due after a call has timed out. Errors are as for `call`."""
+        assert self.is_reply_due, "a part of the reply may already have been read"
+        self.is_reply_due = False
+        data = b""
+        try:
+            while len(data) < LENGTH.size or len(data) - LENGTH.size < LENGTH.unpack_from(data)[0]:
+                if len(data) > MESSAGE_BYTES_MAX:
+                    raise ConnectionBroken("the reply has an invalid length")
+                if self._poll.poll(0):
+                    data += self._read(deadline=0)
+                else:
+                    await asyncio.sleep(QUIET_POLL_SECONDS)
+            return self._parse_reply(self._read_message(data, deadline=0))
+        except (ConnectionBroken, DecodeError) as error:
+            raise Unknown(f"no response from {self.address}: {error}") from None
 
     async def present_key(self, key: bytes, tls: ssl.SSLContext | None, host: str) -> None:
         """Perform the TLS handshake, if any, and present the key that the peer has offered.

@@ -174,9 +174,10 @@ class LeaderLink(Link[Pending]):
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether the leader is responding, but has asked for less work."""
-        is_recent = self._loop.time() - self._replied_at < CALL_SECONDS_MAX
-        return self._throttle.is_active and is_recent
+        """Whether the leader is responding, but cannot keep up."""
+        now = self._loop.time()
+        is_responding = now < max(self._replied_at, self._throttle.paused_until) + CALL_SECONDS
+        return is_responding and (self._throttle.is_active or now < self.backlog.sheds_until)
 
     def enqueue(self, pending: Pending) -> None:
         if (pending.priority == CONTROL or pending.key is None) and self._has_backlog():
@@ -333,7 +334,7 @@ class LeaderLink(Link[Pending]):
         started = self._loop.time()
         cost = len(batch) + len(frame) // BYTES_PER_COST
         load = self._throttle.in_flight = self._throttle.in_flight + cost
-        on_late_reply = partial(self._on_late_reply, to, batch, started)
+        on_late_reply = partial(self.handle_late_reply, to, batch, started)
         method = self._annotate(self.method, batch, on_late_reply)
         outcome: Reply | RpcError | BadFrame
         try:
@@ -350,7 +351,7 @@ class LeaderLink(Link[Pending]):
         attempt = to, len(frame), outcome, self._loop.time() - started, load
         self.handle_attempt(batch, tuple.__new__(Attempt, attempt))
 
-    def _on_late_reply(
+    def handle_late_reply(
         self, to: Address, batch: list[Pending], started: float, body: bytes
     ) -> None:
         """Deliver the final results of a frame that has timed out, unless a retry was faster.

@@ -19,6 +19,11 @@ rejection because of the group, the node or the load changed neither the data no
 number. `SESSION_EXPIRED` means *not applied* if all earlier attempts were answered, and *unknown*
 otherwise.
 
+**Overload.** An operation that an overloaded group cannot complete in time may fail before its
+deadline (`backlog.py`). Bulk operations instead get a new deadline for as long as the group reports
+overload. They and control operations are exempt from the client's budget, because their callers
+limit how many are in flight.
+
 **Redirects.** If a group does not serve an operation's shard, the operation follows the redirect
 (`redirects.py`) or is parked with others of its shard. It then waits for a newer configuration if
 the group knows of one, and otherwise for a backoff with full jitter.
@@ -36,7 +41,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
-from labrpc.calls import CONTROL, NORMAL
+from labrpc.calls import BULK, CONTROL, NORMAL
 from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
@@ -300,7 +305,7 @@ class Operations:
             seconds = TIMEOUT_SECONDS_MAX
         if pending.priority == NORMAL:
             pending.priority = PRIORITY.get()
-        if not self._budget.has_capacity(pending.size) and pending.priority != CONTROL:
+        if not self._budget.has_capacity(pending.size) and pending.priority == NORMAL:
             raise self._budget.overloaded_error()
         pending.timeout = seconds
         self._track(pending)
@@ -443,11 +448,14 @@ class Operations:
 
     def _on_deadline(self, pending: Pending) -> None:
         link = self._link_of(pending.shard)
-        is_shed = not pending.maybe_applied and not isinstance(pending, ReadPending)
-        if is_shed and link is not None and link.is_overloaded:
-            self._fail(pending, link.shed_error())
-        else:
+        if link is None or not link.is_overloaded or isinstance(pending, ReadPending):
             self._give_up(pending, "request timed out")
+        elif pending.priority == BULK and not pending.future.done():
+            self._deadlines.add(pending, self._loop.time() + pending.timeout)
+        elif pending.maybe_applied:
+            self._give_up(pending, "request timed out")
+        else:
+            self._fail(pending, link.shed_error())
 
     def _give_up(self, pending: Pending, reason: str) -> None:
         failure = self._describe_failure(pending)

@@ -14,9 +14,11 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
+from labrpc.calls import CONTROL
 from raft.host.background import cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import to_ttl_ms
+from shardkv.client.engine.priority import prioritized
 from shardkv.errors import (
     Closed,
     IncompatibleCluster,
@@ -195,7 +197,8 @@ class Lease:
         """Delete a key, and return whether the cluster responded."""
         try:
             seconds = min(self._ttl, RELEASE_SECONDS)
-            await self._clerk.delete(key, if_version=version, timeout=seconds)
+            with prioritized(CONTROL):
+                await self._clerk.delete(key, if_version=version, timeout=seconds)
         except VersionMismatch:
             pass  # The key has expired or was overwritten by another client.
         except ShardKVError as error:

@@ -25,8 +25,10 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
+from labrpc.calls import CONTROL
 from raft.host.background import Work, start_background_task, wait_shielded
 from shardkv.client.engine.arguments import check_seconds, to_bytes
+from shardkv.client.engine.priority import prioritized
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.recipes.leases import RELEASE_SECONDS, lease_seconds
 from shardkv.client.recipes.lock_queue import (
@@ -504,7 +506,8 @@ async def _delete_claim(
 ) -> bool:
     """Delete a claim. Return False only if it is known to have been gone already."""
     try:
-        await clerk.delete(key, if_version=token, timeout=seconds)
+        with prioritized(CONTROL):
+            await clerk.delete(key, if_version=token, timeout=seconds)
     except VersionMismatch:
         return False
     except ShardKVError as error:

@@ -22,6 +22,8 @@ These invariants hold despite lost or delayed messages and crashes:
   first have shown that it supports these commands.
 - **W5.** The home shard discards a transaction's outcome only after the last participant has
   finished.
+- **W11.** Every participant that may be prepared is told the outcome. One whose `Prepare` was shed
+  is not, because outcomes bypass admission control and would add to the overload.
 
 If the client dies, the group leaders complete the protocol (`server/abandoned_transactions.py`). A
 client that is only slow prevents that with keepalives (`keepalive.py`).
@@ -39,6 +41,7 @@ from shardkv.errors import (
     NotOneShard,
     OutcomeUnknown,
     PermissionDenied,
+    RequestShed,
     ShardKVError,
     Unavailable,
     error_of,
@@ -267,6 +270,7 @@ class Coordinator:
         self._home = shares[0].part.shard
         self._home_part_only = False  # Whether the `Commit` may contain only the home shard's part.
         self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
+        self._shed: Sequence[ShardPart] = ()  # The parts that this attempt never prepared (W11).
         self._attempts = 0
         self._failure = "no node responded"
         self._transfer_seconds = transfer_seconds(size)
@@ -326,6 +330,7 @@ class Coordinator:
             return self._abort_error(local, allocated)
         tally = WriteResults(self._writes)
         is_ready, error = True, None
+        self._shed = ()
         if remote:
             is_ready, error = yield from self._prepare(allocated, remote, tally)
         if is_ready and self._clock() < self.deadline:
@@ -336,7 +341,8 @@ class Coordinator:
                 return (yield from self._decide(allocated, found, remote, tally))
             error = self._abort_error(local, found)
         yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
-        yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
+        asked = [share for share in remote if share not in self._shed]
+        yield RunInBackground(self._send_outcome(allocated.id, asked, committed=False))
         return error
 
     def _send_outcome(
@@ -353,6 +359,9 @@ class Coordinator:
         if self._transfer_seconds:
             yield self._keep_alive(allocated, remote, seconds)
         replies = yield PrepareAll(allocated, tuple([share.part for share in remote]), seconds)
+        if RequestShed in map(type, replies):
+            answered = zip(remote, replies, strict=True)
+            self._shed = [share for share, reply in answered if isinstance(reply, RequestShed)]
         return self._check_prepared(remote, replies, tally)
 
     def _keep_alive(
@@ -413,6 +422,8 @@ class Coordinator:
         """Return the caller's error for an aborted attempt, or None if it may be retried."""
         if reply is None:
             return None  # The caller has already been given an error.
+        if isinstance(reply, RequestShed) and self._remaining < PREPARE_SECONDS:
+            return reply  # Another attempt would have even less time.
         if isinstance(reply, Unavailable | OutcomeUnknown):
             self._failure = _error_cause(reply)
             return None
@@ -517,5 +528,6 @@ def _error_cause(error: ShardKVError) -> str:
 
     The outcome of a single step says nothing about the transaction as a whole.
     """
-    text = str(error).removeprefix("the write may have been applied: ")
+    text = error.what if isinstance(error, RequestShed) else str(error)
+    text = text.removeprefix("the write may have been applied: ")
     return text.removesuffix(": nothing was done").removesuffix(": the write may have been applied")

@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from labrpc.calls import CONTROL
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.operation import Pending
@@ -83,4 +84,5 @@ class KeepAliveTimer:
         for part in {groups[part.shard]: part for part in reversed(parts)}.values():
             future = self._loop.create_future()
             prepare = PreparePending(future, id_, floor, keepalive_part(part), None, are_pieces)
+            prepare.priority = CONTROL
             engine.start(prepare, SEND_SECONDS)

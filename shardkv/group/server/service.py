@@ -166,7 +166,7 @@ class StoreService:
             sampler.sample(frame.operations, reply.results, server.routing)
         if queue.limit.is_engaged and caller.is_annotated:
             delay = queue.delay_of(ticket)
-            if delay > REPORTED_DELAY_SECONDS:
+            if ticket.waited and delay > REPORTED_DELAY_SECONDS:
                 queue.record_backpressure()
             return _with_delay(reply, delay)
         return reply
