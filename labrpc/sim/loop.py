@@ -218,13 +218,13 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def _queue_for_cpu(self, handle: Any) -> bool:
         """Pass a handle to its process's CPU if there is one, and return whether it was passed."""
+        if isinstance(handle, _Timer):
+            # In any process, a timer that fires early by the resolution may set itself again, and
+            # so keep the loop from ever becoming idle and advancing the clock.
+            self._now = max(self._now, handle.when())
         cpu = self._cpus.get(handle._context.get(PROCESS, ""))
         if cpu is None or handle._context is cpu.context:
             return False
-        if isinstance(handle, _Timer):
-            # A timer that fires early by the resolution may set itself again. The CPU's own
-            # callbacks would then keep the loop from becoming idle and advancing the clock.
-            self._now = max(self._now, handle.when())
         cpu.enqueue(handle, is_message=type(handle) is _Message)
         return True
 

@@ -100,8 +100,8 @@ class SpikeRun:
         keys = [f"warm-up {number}" for number in range(1000)]
         by_shard = dict(zip(await self._clerks[0].shards_of(keys), keys, strict=True))
         assert len(by_shard) == SHARDS, "opening sessions would lower the measured capacity"
-        rows = dict.fromkeys(by_shard.values(), "")
-        await asyncio.gather(*[clerk.put_many(rows) for clerk in self._clerks])
+        for key in by_shard.values():
+            await asyncio.gather(*[clerk.put(key, "") for clerk in self._clerks])
 
     async def _measure_capacity(self) -> None:
         sizes: list[int] = []

@@ -91,10 +91,11 @@ def test_a_timer_can_be_canceled_while_it_waits_for_the_cpu(world: World) -> Non
     assert world.run() == [("busy", 0)]
 
 
-def test_a_timer_never_fires_before_its_deadline(world: World) -> None:
+@pytest.mark.parametrize("process", ["a", "unlimited"])
+def test_a_timer_never_fires_before_its_deadline(world: World, process: str) -> None:
     times: list[float] = []
     for deadline in (0.3, 0.1 + 0.2):  # closer together than the loop's resolution
-        world.send("a", deadline, lambda: times.append(world.loop.time()))
+        world.send(process, deadline, lambda: times.append(world.loop.time()))
 
     world.run()
 
