@@ -70,6 +70,7 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
+    interface: str
     store: Cluster
     servers: dict[str, int]
     """The IDs of the processes that have a quota, by name."""
@@ -79,9 +80,13 @@ class Deployment:
     busy: Worker
     light: Worker
 
-    def call_both(self, method: str) -> tuple[Any, Any]:
-        self.light.start(method)
-        return self.busy.call(method), self.light.result()
+    def call_both(self, method: str, *arguments: object) -> tuple[Any, Any]:
+        self.light.start(method, *arguments)
+        return self.busy.call(method, *arguments), self.light.result()
+
+    def reset_clients(self) -> None:
+        """Prepare the clients for another load. The last one may have changed the leader."""
+        self.call_both("reset", _port(self.interface, self.store))
 
     def lift_quotas(self) -> None:
         for quota in self.quotas.values():
@@ -108,9 +113,8 @@ def deployed(interface: str, build: Build, options: argparse.Namespace) -> Itera
             store, paths = stack.enter_context(Shardkv.started(build, tls)), PROBE_PATHS
         servers = dict(store.pids())
         probes = [(name, store.url(n) + path) for n, name in enumerate(servers) for path in paths]
-        port = (store.http_port if interface == "http" else store.grpc_port)(store.leader())
+        port = _port(interface, store)
         if interface == "redis":
-            port = store.grpc_port(0) + 3
             gateway = running([_gateway_command(store, port)], [port, port + 1], directory)
             (servers[GATEWAY],) = stack.enter_context(gateway)
             probes += [(GATEWAY, f"http://{HOST}:{port + 1}{path}") for path in paths]
@@ -120,12 +124,19 @@ def deployed(interface: str, build: Build, options: argparse.Namespace) -> Itera
             for workload in _workloads(interface, store, port, options)
         )
         quotas = {name: gateway_quota if name == GATEWAY else node_quota for name in servers}
-        deployment = Deployment(store, servers, probes, quotas, busy, light)
+        deployment = Deployment(interface, store, servers, probes, quotas, busy, light)
         deployment.call_both("fill")
         for name, pid in servers.items():
             quotas[name].limit(pid)
         stack.callback(deployment.lift_quotas)  # The servers stop sooner without them.
         yield deployment
+
+
+def _port(interface: str, store: Cluster) -> int:
+    """Return the leader's port for an interface, or the gateway's, which follows a node's three."""
+    if interface == "redis":
+        return store.grpc_port(0) + 3
+    return (store.http_port if interface == "http" else store.grpc_port)(store.leader())
 
 
 def _endpoints(store: Cluster) -> list[str]:

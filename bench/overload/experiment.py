@@ -14,6 +14,10 @@ from bench.overload.monitors import peak_memory, probing
 
 CALLERS: Final = (16, 128, 512, 2048)
 """The steps of the closed loop. More callers allow larger batches, and so a higher rate."""
+LATENCY_SHARE: Final = 0.7
+"""A step has no more callers than the previous rate serves in this share of the timeout."""
+GROWTH_MIN: Final = 1.5
+"""A step is worth its time only with this many times the callers of the previous one."""
 CALM_FACTOR: Final = 0.5
 LIGHT_PER_SECOND: Final = 20.0
 LIGHT_FACTOR_MAX: Final = 0.05
@@ -29,11 +33,13 @@ class Experiment:
     def __init__(self, deployment: Deployment, options: argparse.Namespace) -> None:
         self._deployment = deployment
         self._options = options
+        self._ca = deployment.store.tls.ca if deployment.store.tls else None
 
     def run(self) -> dict[str, Any]:
         """Return the figures for the result file."""
         options = self._options
-        steps = self._saturate()
+        with probing(self._deployment.probes, self._ca):  # They use CPU time during the spike too.
+            steps = self._saturate()
         best = max(steps, key=lambda step: step["per_second"])
         capacity = options.capacity or best["per_second"]
         if not capacity:
@@ -50,10 +56,11 @@ class Experiment:
         """Add callers for as long as their requests can be expected to succeed in time."""
         deployment, options = self._deployment, self._options
         steps: list[dict[str, Any]] = []
+        latency = LATENCY_SHARE * options.timeout
         for callers in CALLERS:
             # By Little's law, the latency is the number of callers divided by the rate.
-            fitting = int(steps[-1]["per_second"] * options.timeout / 2) if steps else callers
-            if steps and fitting < 1.5 * steps[-1]["callers"]:
+            fitting = int(steps[-1]["per_second"] * latency) if steps else callers
+            if steps and fitting < GROWTH_MIN * steps[-1]["callers"]:
                 break
             with CpuWatch(deployment.servers.copy) as cpu, peak_memory(deployment.servers) as peaks:
                 began = time.time()
@@ -80,11 +87,12 @@ class Experiment:
             "spike": (options.factor, options.spike_seconds),
             "after": (CALM_FACTOR, options.after_seconds),
         }
-        self._drain()
+        deployment.lift_quotas()  # The preparations must leave no backlog.
         deployment.call_both("hold")
         terms = store.terms()
+        self._drain()
         with (
-            probing(deployment.probes, store.tls.ca if store.tls else None) as probes,
+            probing(deployment.probes, self._ca) as probes,
             peak_memory(deployment.servers) as memory,
         ):
             phases = dict(zip(plan, self._offer(capacity, list(plan.values())), strict=True))
@@ -123,7 +131,7 @@ class Experiment:
         """Let the servers finish their backlog without the quota, so the next load starts clean."""
         deployment = self._deployment
         deployment.lift_quotas()
-        deployment.call_both("reset")
+        deployment.reset_clients()
         deadline = time.monotonic() + DRAIN_SECONDS_MAX
         while time.monotonic() < deadline:
             before = sum(map(cpu_seconds, deployment.servers.values()))

@@ -102,6 +102,12 @@ class Pool:
         while len(self._available) > size:
             self._available.pop(0).close()
 
+    def redirect(self, port: int) -> None:
+        """Send later requests to this port. No request may be in flight."""
+        if port != self._port:
+            self._port = port
+            self.shrink(0)
+
     def _acquire(self) -> Connection:
         while self._available and not self._available[-1].is_reusable:
             self._available.pop()

@@ -119,8 +119,9 @@ class Client:
         rate, errors = await closed_loop(self._attempt, callers, seconds, self._workload.timeout)
         return {"callers": callers, "per_second": rate, "errors": errors}
 
-    async def reset(self) -> None:
+    async def reset(self, port: int) -> None:
         if self._pool is not None:
+            self._pool.redirect(port)
             self._pool.shrink(IDLE_CONNECTIONS)
         gc.collect()
 

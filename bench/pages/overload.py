@@ -122,7 +122,9 @@ def _method(load: Found) -> Section:
         f"overload them, every node and etcd member is limited to {load['quota']:.0%} of a core, "
         f"and the Redis gateway to {load['gateway_quota']:.0%}. The capacity {capacity}. The "
         "points of the plot between half of the capacity and the spike were "
-        f"measured for only {load['point_seconds']:g} s each, which can hide a slow collapse."
+        f"measured for only {load['point_seconds']:g} s each, which can hide a slow collapse. "
+        "They follow the spike, each after the servers have finished their backlog. The quota "
+        "also stretches every pause of a server, such as a garbage collection."
     )
     yield (
         "**Clients:** the Python load shares one asyncio client. HTTP and Redis clients send one "

@@ -126,6 +126,19 @@ def test_a_connection_that_the_server_closes_is_not_reused() -> None:
     run(main())
 
 
+def test_a_new_leader_replaces_the_idle_connections() -> None:
+    async def main() -> None:
+        pool = ScriptedPool(HTTP)
+        call = await pool.start()
+        await pool.wires[0].respond(HTTP_OK)
+        await call
+        for port, is_closed in ((0, False), (1, True)):
+            pool.redirect(port)
+            assert pool.wires[0].is_closed is is_closed
+
+    run(main())
+
+
 def test_grpc_calls_carry_a_deadline_and_are_cancelled_without_closing() -> None:
     async def main() -> None:
         pool = ScriptedPool(GRPC)
