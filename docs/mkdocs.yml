@@ -74,6 +74,7 @@ nav:
       - design/raft.md
       - design/storage.md
       - design/commands.md
+      - design/overload.md
       - design/migration.md
       - design/membership.md
       - design/recovery.md

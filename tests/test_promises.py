@@ -92,7 +92,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "watches of other languages at a node": f"{http.STREAMS_MAX} by HTTP, "
         f"{grpc_kv.WATCHES_MAX} by gRPC",
         "operations in flight": f"{shared_state.OPERATIONS_MAX:,} of a client, or "
-        f"{pending // limits.MIB} MiB; {limits.NODE_OPERATIONS_MAX:,} at a node",
+        f"{pending // limits.MIB} MiB",
         "clients that write to one shard within two minutes": f"{limits.SESSIONS_MAX:,}; those of "
         "HTTP and gRPC count as their node",
         "shards of a cluster": f"1 to {limits.SHARDS_MAX:,}; {limits.SHARDS_DEFAULT} where not "

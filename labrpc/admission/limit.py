@@ -112,12 +112,13 @@ class ConcurrencyLimit:
         self.cost = cost
 
     def _end_round(self, now: float) -> None:
+        previous_latency = self.latency
         self.latency = self._total_seconds / self._finished
         self._baseline = min(self._baseline, self.latency)
         if self.is_engaged:
             self._adjust(now)
         elif self._is_light:
-            self._baseline = self.latency
+            self._baseline = min(self.latency, previous_latency)  # One round may be a pause.
             self._was_slow = False
         else:
             self._engage_if_overloaded(now)
@@ -147,6 +148,8 @@ class ConcurrencyLimit:
         if self.cost <= COST_MIN:
             ceiling = max(self._baseline, LAGGING_BASELINE_SECONDS_MAX) if is_lagging else inf
             self._baseline = min(self.latency, ceiling)
+        elif is_lagging and self._finished_late > LATE_SHARE * self._finished:
+            self._baseline /= 2  # It may date from a time when the disk or the network was slow.
         # Requests finish in batches, so the throughput of one round is only a rough estimate.
         sustainable = self._sustainable_cost(now)
         if self.latency > self.acceptable_latency:

@@ -130,7 +130,7 @@ class PageFetcher:
         self._options = options
         self.bounds = options.bounds
         self.priority = PRIORITY.get()
-        self._was_shed = False  # Whether a node was too busy for a page of the latest round.
+        self._shed_at = -math.inf  # When a node was last too busy for a page.
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(network.rng)
         self._any_replica = options.reading.consistency is not Consistency.LINEARIZABLE
@@ -139,6 +139,10 @@ class PageFetcher:
         self._timeouts: dict[GroupId, AttemptTimeout] = {}
         self._unresponsive: dict[GroupId, int] = {}  # Consecutive unresponsive members per group.
         self._age_ms: int | None = None  # Age of the freshest replica that was too stale.
+
+    @property
+    def _was_shed(self) -> bool:
+        return self._loop.time() - self._shed_at < CALL_SECONDS
 
     async def shard_count(self) -> int:
         """Return the number of shards.
@@ -177,7 +181,6 @@ class PageFetcher:
                 continue
             groups = self._route.by_group(view, missing)
             requests = []
-            self._was_shed = False
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
                 # Every group may have keys under every common prefix.
@@ -277,7 +280,7 @@ class PageFetcher:
         timeout.record_response(self._loop.time() - started)
         self._page_bytes = min(2 * self._page_bytes, PAGE_BYTES_MAX)
         if reply.status is Status.BUSY:  # Another member may have time, but this one still leads.
-            self._was_shed = True
+            self._shed_at = self._loop.time()
             self._route.rotate_member(gid)
             return NO_RUN, RetryAction.BACK_OFF
         if not self._is_usable(reply, len(cursors)):

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import pytest
 
+from labrpc.calls import BULK, CALLER, NORMAL, annotate
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX
@@ -465,5 +466,55 @@ def test_closed_peer_is_reported_once_to_its_senders(run_scenario: RunScenario) 
 
         await until(lambda: down)
         assert down == [there]
+
+    run_scenario(scenario)
+
+
+def test_a_handler_learns_the_priority_and_the_remaining_time(run_scenario: RunScenario) -> None:
+    async def scenario(bench: Bench) -> None:
+        loop, callers = asyncio.get_running_loop(), []
+
+        async def record(body: bytes) -> bytes:
+            callers.append(CALLER.get())
+            return body
+
+        address, _ = await bench.start(lambda server: server.serve("record", record))
+        _, first = await bench.start()
+        _, second = await bench.start()
+        await first.call(address, annotate("record", BULK, loop.time() + 100), b"", timeout=500)
+        await first.call(address, annotate("record", NORMAL, loop.time() - 1), b"", timeout=500)
+        await second.call(address, "record", b"", timeout=500)
+
+        bulk, expired, plain = callers
+        assert (bulk.priority, bulk.is_annotated) == (BULK, True)
+        assert (plain.priority, plain.is_annotated) == (NORMAL, False)
+        assert bulk.deadline == pytest.approx(loop.time() + 100, abs=20)
+        assert plain.deadline == pytest.approx(loop.time() + 500, abs=20)
+        assert expired.deadline <= loop.time()
+        assert bulk.source == expired.source != plain.source
+
+    run_scenario(scenario)
+
+
+def test_a_late_response_reaches_the_caller_that_asked_for_it(run_scenario: RunScenario) -> None:
+    async def scenario(bench: Bench) -> None:
+        loop, may_respond = asyncio.get_running_loop(), asyncio.Event()
+
+        async def respond(body: bytes) -> bytes:
+            if body:
+                await may_respond.wait()
+            return body
+
+        address, _ = await bench.start(lambda server: server.serve("slow", respond))
+        _, client = await bench.start()
+        await client.call(address, "slow", b"", timeout=SOON)
+        late, until = loop.create_future(), loop.time() + 60
+        method = annotate("slow", NORMAL, until, until, late.set_result)
+        with pytest.raises(Unknown):
+            await client.call(address, method, b"late", timeout=0.01)
+        await asyncio.sleep(0.01)
+        may_respond.set()
+
+        assert await asyncio.wait_for(late, SOON) == b"late"
 
     run_scenario(scenario)

@@ -22,7 +22,6 @@ from raft.types import Entry, EntryKind, Index, Member, NodeId, ReplicaId, Term
 from tests.support.fake_replica import FakeReplica
 from tests.support.memory_rows import MemoryRows
 
-LATE = 2.0
 OTHER = Member(ReplicaId(2), NodeId("n2"), "n2")
 
 
@@ -55,9 +54,7 @@ def in_loop(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
 
     async def scene() -> None:
         batcher = Batcher(concurrency_min=2)
-        rsm = ReplicatedStateMachine(
-            Appender(), entry_bytes_max=10, wait_seconds_max=LATE, batcher=batcher
-        )
+        rsm = ReplicatedStateMachine(Appender(), entry_bytes_max=10, batcher=batcher)
         await test((rsm, FakeReplica(rsm, MemoryRows())))
         assert rsm.pending == 0
 
@@ -285,63 +282,31 @@ async def test_overloaded_replica_rejects_commands(scene: Scene) -> None:
 
 
 @in_loop
-async def test_commands_are_shed_while_oldest_exceeds_wait_limit(scene: Scene) -> None:
-    """Invariant L10: the queue must not fill with commands whose callers have timed out."""
+async def test_urgent_commands_get_their_own_entry_ahead_of_queued_ones(scene: Scene) -> None:
     rsm, replica = scene
-    old = rsm.submit(b"a")
-    await asyncio.sleep(LATE)
-    younger = rsm.submit(b"b")
-    await asyncio.sleep(LATE / 2)
-
-    with pytest.raises(Overloaded, match=r"the oldest command has waited 3\.0 s \(limit 2 s\)"):
-        await rsm.submit(b"c")
-
-    assert len(replica.log) == 2, "a rejected command must not be proposed"
-    replica.commit()
-    assert (await old, await younger) == (b"a", b"ab")
-    newest = rsm.submit(b"d")
-    await turn()
-    replica.commit()
-    assert await newest == b"abd"
-
-
-@in_loop
-async def test_urgent_commands_bypass_load_shedding(scene: Scene) -> None:
-    """Urgent commands get their own entry, ahead of those queued in the same loop iteration."""
-    rsm, replica = scene
-    old = rsm.submit(b"a")
-    await asyncio.sleep(1.5 * LATE)
-
-    refused = rsm.submit(b"b")
-    urgent = rsm.submit_frame([b"c", b"d"], urgent=True)
-
-    with pytest.raises(Overloaded):
-        await refused
+    ordinary = rsm.submit(b"a")
+    urgent = rsm.submit_frame([b"b", b"c"], urgent=True)
     assert rsm.pending == 3
+    await turn()
+
     replica.commit()
-    assert (await old, await urgent) == (b"a", [b"ac", b"acd"])
+
+    assert (await ordinary, await urgent) == (b"bca", [b"b", b"bc"])
+    assert len(replica.log) == 2
 
 
 @in_loop
-async def test_abandoned_commands_do_not_trigger_load_shedding(scene: Scene) -> None:
-    rsm, replica = scene
-    lost = [rsm.submit(b"a")]
-    await turn()
-    lost.append(rsm.submit(b"b"))
-    await asyncio.sleep(2 * LATE)
+async def test_the_oldest_wait_ignores_abandoned_commands(scene: Scene) -> None:
+    rsm, _ = scene
+    lost = rsm.submit(b"a")
+    await asyncio.sleep(2)
+    assert rsm.oldest_wait == pytest.approx(2)
+
     rsm.on_leadership_change(False)
-    replica.truncate(0)
-    replica.term = Term(2)
-    rsm.on_leadership_change(True)
 
-    taken = rsm.submit(b"c")
-    await turn()
-    replica.commit()
-
-    assert await taken == b"c"
-    for future in lost:
-        with pytest.raises(OutcomeUnknown):
-            await future
+    assert rsm.oldest_wait == 0
+    with pytest.raises(OutcomeUnknown):
+        await lost
 
 
 @in_loop

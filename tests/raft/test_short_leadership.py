@@ -23,7 +23,6 @@ def test_commands_of_leadership_between_host_rounds_are_answered(entries: int) -
         follower, third = others(world, leader)
         replica, core = follower.replica, follower.replica.core
         await world.until(lambda: replica.applied == leader.replica.core.log.last.index)
-        follower.rsm._wait_seconds_max = 1.0  # as in production
         assert follower.host is not None
         receive, held = follower.host.receive, list[bytes]()
 

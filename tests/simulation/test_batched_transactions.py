@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from labrpc.admission.limit import COST_MAX
+from labrpc.calls import Caller
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
@@ -11,7 +13,6 @@ from raft.types import GroupId
 from shardkv import Overloaded, Put
 from shardkv.client.engine import shared_state
 from shardkv.group.statemachine import transaction_table
-from shardkv.limits import NODE_OPERATIONS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, ForgetOutcomes, Op, Prepare, TransactionId
 from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
@@ -102,8 +103,7 @@ def test_client_frees_outcomes_promptly_when_coordinator_is_full(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", ["the group is late", "its node has its fill"])
-def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> None:
+def test_overloaded_group_admits_only_steps_that_release_locks() -> None:
     """Other steps in the same frame are rejected, because they would add to the overload."""
 
     async def main() -> None:
@@ -125,23 +125,11 @@ def test_overloaded_group_admits_only_steps_that_release_locks(what: str) -> Non
         frame = encode_frame(ONE, config.number, [encode(step) for step in steps])
         leader = cluster.leader(ONE)
         assert leader is not None and leader.assembly is not None
-        drives = [node.drive for node in cluster.nodes.values()]
-        waiting = []
-        if what == "the group is late":
-            for drive in drives:
-                drive.stall()
-            waiting.append(asyncio.ensure_future(clerk.put(key, "waits")))
-            await asyncio.sleep(1.2)
-        else:
-            leader.assembly.service.operations += NODE_OPERATIONS_MAX
+        leader.assembly.service.write_queue.try_admit(COST_MAX, Caller())
 
         transport = cluster.network.transport(Address("somebody"))
-        asked = asyncio.ensure_future(transport.call(leader.address, KV_3, frame, timeout=9.0))
-        await asyncio.sleep(0.1)
-        for drive in drives:
-            drive.heal()
+        body = await transport.call(leader.address, KV_3, frame, timeout=9.0)
 
-        assert decode_reply(await asked).results == (DONE, FailureReason.BUSY, DONE)
-        await asyncio.gather(*waiting)
+        assert decode_reply(body).results == (DONE, FailureReason.BUSY, DONE)
 
     run(main(), seed="busy")

@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
+from labrpc.admission.limit import ConcurrencyLimit
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.config import RaftConfig
-from raft.host.rsm import ReplicatedStateMachine
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import ShardSessions
 from shardkv.errors import OutcomeUnknown, Unavailable
@@ -64,7 +64,7 @@ def test_overload_without_load_shedding_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The backlog grows for as long as the overload lasts, so later requests all time out."""
-    monkeypatch.setattr(ReplicatedStateMachine, "oldest_wait", 0.0)
+    monkeypatch.setattr(ConcurrencyLimit, "_engage", lambda *_: None)
 
     with pytest.raises(RunFailed, match="L10") as failed:
         play("overload", ONE_ENTRY_AT_A_TIME)

@@ -126,7 +126,8 @@ class BlockingConnection:
             head = _request_head(number, method, late_seconds or timeout, len(body))
             self._send(head + body, deadline)
             self.is_reply_due = True
-            data = self._read(deadline)
+            while not (data := self._read(deadline)):
+                pass
             self.is_reply_due = False
             if not data.startswith(head := _reply_head(number, len(data))):
                 return self._parse_reply(self._read_message(data, deadline))

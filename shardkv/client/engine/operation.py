@@ -18,7 +18,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from labrpc.calls import NORMAL
+from labrpc.calls import CONTROL, NORMAL
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import ONE_SHARD_RULE, NotOneShard
@@ -401,11 +401,20 @@ class ShardSessions(Generic[E]):
 
     def _engine_in_need(self) -> E | None:
         """Return an engine that has waiting writes and may have another session."""
+        for engine, writes in self.waiting.items():
+            if writes[0].priority == CONTROL and self.may_open_for_control(engine):
+                return engine
         for engine in self.waiting:
-            own = [session for session in self._sessions if session.engine is engine]
-            if len(own) < SESSIONS_PER_SHARD_MAX:
+            if self._count_sessions(engine) < SESSIONS_PER_SHARD_MAX:
                 return engine
         return None
+
+    def may_open_for_control(self, engine: E) -> bool:
+        """Return whether a control write may have another session, beyond the usual limit."""
+        return self._count_sessions(engine) < 2 * SESSIONS_PER_SHARD_MAX
+
+    def _count_sessions(self, engine: E) -> int:
+        return len([session for session in self._sessions if session.engine is engine])
 
     def on_waiter_finished(self) -> None:
         """Handle the end of a write that was waiting for a sequence number.

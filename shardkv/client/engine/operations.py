@@ -381,7 +381,7 @@ class Operations:
             waiting.appendleft(write)
         else:
             waiting.append(write)
-        self._open_session(write.shard, sessions)
+        self._open_session(write.shard, sessions, is_urgent=write.priority == CONTROL)
         return False
 
     def _prefers_newest(self, shard: ShardId) -> bool:
@@ -395,11 +395,25 @@ class Operations:
             return None
         return self._links.get(self._redirects.target_group(config, shard))
 
-    def _open_session(self, shard: ShardId, sessions: "ShardSessions[Operations]") -> None:
-        if not sessions.needs_session:
+    def _open_session(
+        self, shard: ShardId, sessions: "ShardSessions[Operations]", *, is_urgent: bool = False
+    ) -> None:
+        """Request another session if the waiting writes need one.
+
+        Args:
+            is_urgent: Whether a control write is waiting. It must wait neither for an ordinary
+                request for a session nor for the writes that fill the existing sessions.
+        """
+        if is_urgent and sessions.may_open_for_control(self):
+            if sessions.opening is not None and sessions.opening.priority == CONTROL:
+                return
+            if sessions.opening is not None:
+                sessions.opening.future.cancel()
+        elif not sessions.needs_session:
             return
         opening = sessions.opening = Pending(self._loop.create_future(), None)
         opening.shard = shard
+        opening.priority = CONTROL if is_urgent else NORMAL
         sessions.failure = ""
         sessions.opener._route(opening)
 

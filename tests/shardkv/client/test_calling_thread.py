@@ -594,3 +594,18 @@ def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     world.on_loop(lambda: world.transport.book.update(1, {address: ["another"]}))
 
     assert world.transport.blocking_pool().borrow(address) is None
+
+
+@pytest.mark.slow
+def test_a_late_reply_to_the_first_attempt_is_accepted(world: World) -> None:
+    was_retried = asyncio.Event()
+
+    async def ignore_retry() -> None:
+        was_retried.set()
+        await silence()
+
+    world.hooks.extend([was_retried.wait, *[ignore_retry] * 100])
+    world.kv.append("late", "once")
+
+    assert was_retried.is_set()
+    assert world.store.value(b"late") == b"once"
