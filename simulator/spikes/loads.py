@@ -14,6 +14,8 @@ class Load:
     request: Literal["put", "get", "transaction"] = "put"
     value_bytes: int = 256
     ttl: float | None = None
+    registers: int = 300
+    """The number of keys. Too many concurrent writes to one exhaust the linearizability search."""
     groups: int = 1
     """The number of groups. With two, every transaction spans both."""
     clients: int = 4
@@ -39,8 +41,8 @@ LOADS: Final[Mapping[str, Load]] = {
     "cross-group": Load(request="transaction", groups=2, concurrency=24),
     "one-client": Load(clients=1),
     "many-clients": Load(clients=200, light_rate=1.5),
-    "patient": Load(clients=1, ttl=600.0, timeout=10.0, tries=1),
-    "burst": Load(timeout=10.0, tries=1, is_burst=True),
+    "patient": Load(clients=1, ttl=600.0, timeout=10.0, tries=1, registers=6000),
+    "burst": Load(timeout=10.0, tries=1, registers=2000, is_burst=True),
     "bulk": Load(has_bulk_work=True),
     "faults": Load(groups=2, has_faults=True),
     "transaction-faults": Load(request="transaction", groups=2, concurrency=24, has_faults=True),

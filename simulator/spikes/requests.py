@@ -24,7 +24,7 @@ from simulator.serializability import Step, find_anomaly
 from simulator.spikes.loads import Load
 from simulator.store_invariants import StoreInvariants
 
-REGISTERS: Final = tuple(b"register %d" % number for number in range(300))
+PREFILLED_REGISTERS: Final = 300
 LISTS: Final = tuple(b"list %d" % number for number in range(2000))
 """There are so many that the CPU limits the transactions, and their conflicts do not."""
 FINAL_READ_SECONDS: Final = 60.0
@@ -37,6 +37,7 @@ class Requests:
         self.errors: Counter[str] = Counter()
         self._load = load
         self._rng = rng
+        self._registers = tuple(b"register %d" % number for number in range(load.registers))
         self._now = asyncio.get_running_loop().time
         self._numbers = count(1)
         self._history = History()
@@ -46,27 +47,28 @@ class Requests:
         self._latest_lists = LISTS[:2]
 
     async def prepare(self, clerk: Clerk, config: ShardConfig) -> None:
-        """Find the group of each list, and give each register a value."""
+        """Find the group of each list, and give the first registers a value."""
         owners = [config.shards[shard] for shard in await clerk.shards_of(LISTS)]
         self._lists_by_group = [
             [key for key, owner in zip(LISTS, owners, strict=True) if owner == gid]
             for gid in sorted(set(owners))
         ]
-        await asyncio.gather(*[self._put(clerk, key, FINAL_READ_SECONDS) for key in REGISTERS])
+        keys = self._registers[:PREFILLED_REGISTERS]
+        await asyncio.gather(*[self._put(clerk, key, FINAL_READ_SECONDS) for key in keys])
 
     async def send_busy(self, clerk: Clerk, timeout: float) -> bool:
         """Send the load's kind of request."""
         load = self._load
         if load.request == "transaction":
             return await self._transact(clerk, timeout)
-        key = self._rng.choice(REGISTERS)
+        key = self._rng.choice(self._registers)
         if load.request == "get":
             return await self._get(clerk, key, timeout)
         return await self._put(clerk, key, timeout, load.value_bytes, load.ttl)
 
     async def send_light(self, clerk: Clerk, timeout: float) -> bool:
         """Read or write one of the registers that the busy clients use."""
-        key = self._rng.choice(REGISTERS)
+        key = self._rng.choice(self._registers)
         if self._rng.random() < 0.5:
             return await self._get(clerk, key, timeout)
         return await self._put(clerk, key, timeout)
@@ -141,7 +143,7 @@ class Requests:
         Raises:
             InvariantBroken: C1, C4, L2 or X8 was violated.
         """
-        reads = [self._get(clerk, key, FINAL_READ_SECONDS) for key in REGISTERS]
+        reads = [self._get(clerk, key, FINAL_READ_SECONDS) for key in self._registers]
         if not all(await asyncio.gather(*reads)):
             raise InvariantBroken("L2", "the cluster does not respond after the spike")
         values = await clerk.get_many(LISTS if self._steps else (), timeout=FINAL_READ_SECONDS)
@@ -157,7 +159,7 @@ class Requests:
         """Check C4 against every state of every key, including those that no client read."""
         applied = {
             name
-            for key in REGISTERS + LISTS
+            for key in self._registers + LISTS
             for state in oracle.states(key)
             for name in (state.value or b"").split()
         }

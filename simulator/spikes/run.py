@@ -29,6 +29,8 @@ SPIKE_FACTOR: Final = 4.0
 CALM_SECONDS: Final = 6
 CALM_FACTOR: Final = 0.5
 CAPACITY_SECONDS: Final = 2.0
+REST_SECONDS: Final = 10.0
+"""The idle time after measuring the capacity, so that the spike finds the cluster unprepared."""
 BURST_SHARE: Final = 0.5
 """The share of its timeout that a burst takes at the capacity."""
 BULK_SECONDS: Final = 60.0
@@ -109,6 +111,7 @@ class SpikeRun:
             successes, capacity = await self._busy.run_closed_loop(CAPACITY_SECONDS)
         self._report.capacity = capacity
         self._bytes_per_second = capacity * sum(sizes) / successes
+        await asyncio.sleep(REST_SECONDS)
 
     def _activities(self) -> list[Awaitable[None]]:
         """Return everything that runs from the start of the spike."""
