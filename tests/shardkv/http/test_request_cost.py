@@ -14,7 +14,8 @@ import pytest
 
 import raft
 from shardkv.access.table import UserIndex
-from shardkv.http.server import HttpConnection, _ServerState
+from shardkv.http.connection import HttpConnection
+from shardkv.http.server_state import ServerState
 from tests.support.http import World, with_world
 from tests.support.users import PASSWORD, TABLE, WRITER, basic, bearer, with_password
 
@@ -104,7 +105,7 @@ def cost_of(
             await front.http.put(f"/kv/web/{number}", "x")
         if "authorization" in headers:
             front.logins.authenticator.replace(UserIndex(2, TABLE.with_user(with_password(WRITER))))
-        state = _ServerState(loop, loop.time)
+        state = ServerState(loop, loop.time)
         clients = [
             Client(HttpConnection(front.front.app, state), counts) for _ in range(CONNECTIONS)
         ]

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from shardkv.http import server
+from shardkv.http import connection, server_state
 from shardkv.http.message import Request
 from shardkv.http.server import HttpServer
 from tests.support.steady_loop import run_steadily
@@ -122,15 +122,15 @@ def test_error_response_to_head_has_no_body() -> None:
 def test_keep_alive_outlasts_load_balancer_idle_timeouts() -> None:
     """Envoy waits an hour, and AWS up to 4,000 s. A request that raced with our close would get
     502."""
-    assert server.KEEP_ALIVE_SECONDS > 4000
+    assert connection.KEEP_ALIVE_SECONDS > 4000
 
 
 def test_longest_idle_connection_is_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A connection that is in use is never evicted."""
-    monkeypatch.setattr(server, "CONNECTIONS_MAX", 3)
-    monkeypatch.setattr(server, "EVICTABLE_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(server_state, "CONNECTIONS_MAX", 3)
+    monkeypatch.setattr(server_state, "EVICTABLE_AFTER_SECONDS", 0.1)
 
     async def main() -> None:
         server = HttpServer(app, time.time)
@@ -168,9 +168,9 @@ def test_longest_idle_connection_is_evicted_at_the_limit(
 
 
 def test_silent_connections_do_not_lock_out_health_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
-    monkeypatch.setattr(server, "SPARE_CONNECTIONS", 1)
-    monkeypatch.setattr(server, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(server_state, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(server_state, "SPARE_CONNECTIONS", 1)
+    monkeypatch.setattr(connection, "SILENT_SECONDS", 0.0)
 
     async def main() -> None:
         server = HttpServer(app, time.time)

@@ -20,8 +20,10 @@ from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
+from shardkv.http.lingering import LingeringTransport
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
-from shardkv.http.server import HttpServer, LingeringTransport, _ServerState
+from shardkv.http.server import HttpServer
+from shardkv.http.server_state import ServerState
 from tests.support.platforms import needs_linux
 from tests.support.steady_loop import run_steadily
 
@@ -65,7 +67,7 @@ async def app(request: Request) -> None:
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("shardkv.http.server_state.CHECK_SECONDS", 0.05)
 
 
 def with_server(
@@ -448,7 +450,7 @@ def test_largest_session_token_fits_the_header_limit() -> None:
 
 def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
     """One client sends a byte at a time indefinitely, and another sends nothing."""
-    monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.connection.HEADERS_SECONDS", 0.3)
 
     async def drip(port: int) -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -469,7 +471,7 @@ def test_slow_headers_get_408(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.HEADERS_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.connection.HEADERS_SECONDS", 0.3)
 
     async def scenario(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -484,7 +486,7 @@ def test_slow_second_request_gets_408(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_client_that_does_not_read_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.connection.SEND_SECONDS", 0.3)
 
     async def scenario(server: HttpServer, port: int) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", port, limit=1024)
@@ -547,8 +549,8 @@ def test_stream_ends_when_the_client_host_stops_responding(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This releases a watch's slot. The kernel alone would give up only after 15 minutes."""
-    monkeypatch.setattr("shardkv.http.server.DEAD_CLIENT_SECONDS", 0.1)
-    monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 3600.0)
+    monkeypatch.setattr("shardkv.http.connection.DEAD_CLIENT_SECONDS", 0.1)
+    monkeypatch.setattr("shardkv.http.connection.SEND_SECONDS", 3600.0)
     has_vanished, ended = asyncio.Event(), asyncio.Queue[str]()
 
     async def stream(request: Request) -> None:
@@ -576,7 +578,7 @@ def test_stream_ends_when_the_client_host_stops_responding(
 
 
 def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 1.0)
+    monkeypatch.setattr("shardkv.http.connection.SEND_SECONDS", 1.0)
 
     async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1024)
@@ -598,7 +600,7 @@ def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatc
 @needs_linux("TCP_INFO")
 def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """At first the client drains only the kernel's send buffer, which can hold megabytes."""
-    monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.connection.SEND_SECONDS", 0.3)
 
     async def scenario(server: HttpServer, port: int) -> None:
         client = socket.socket()
@@ -684,7 +686,7 @@ def test_client_that_is_still_sending_receives_the_error(head: bytes, expected: 
 def test_rejected_client_that_keeps_sending_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.http.server.LINGER_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.lingering.LINGER_SECONDS", 0.3)
 
     async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -702,7 +704,7 @@ def test_idle_timeout_applies_when_a_body_arrives_after_its_response(
     came: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the connection would stay open forever and count toward the limit."""
-    monkeypatch.setattr("shardkv.http.server.KEEP_ALIVE_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.connection.KEEP_ALIVE_SECONDS", 0.3)
 
     async def scenario(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -728,7 +730,7 @@ def test_url_limit_applies_to_a_fragmented_target() -> None:
 
 
 def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 2)
+    monkeypatch.setattr("shardkv.http.server_state.CONNECTIONS_MAX", 2)
 
     async def scenario(server: HttpServer, port: int) -> None:
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
@@ -738,7 +740,7 @@ def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) ->
         for probe in (b"/livez", b"/readyz?verbose"):
             alive = await exchange(port, b"GET %s HTTP/1.1\r\nHost: a\r\n\r\n" % probe)
             assert status(alive) == 200, "a failed probe would get a busy node killed"
-        monkeypatch.setattr("shardkv.http.server.SPARE_CONNECTIONS", 0)
+        monkeypatch.setattr("shardkv.http.server_state.SPARE_CONNECTIONS", 0)
         assert status(await exchange(port, b"")) == 503
         for _, writer in held:
             writer.close()
@@ -749,7 +751,7 @@ def test_connections_above_the_limit_get_503(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_unauthenticated_connections_cannot_lock_out_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.CONNECTIONS_MAX", 8)
+    monkeypatch.setattr("shardkv.http.server_state.CONNECTIONS_MAX", 8)
 
     async def scenario(server: HttpServer, port: int) -> None:
         server._state.is_protected = lambda: True
@@ -794,7 +796,7 @@ def test_cached_date_header_is_at_most_a_second_old() -> None:
     """The age is measured on a monotonic clock, and the header is computed only on demand."""
     clock, wall = SimpleNamespace(now=100.0), SimpleNamespace(now=0.0)
     clock.time = lambda: clock.now
-    state = _ServerState(clock, lambda: wall.now)  # type: ignore[arg-type]
+    state = ServerState(clock, lambda: wall.now)  # type: ignore[arg-type]
 
     def date(seconds: float) -> bytes:
         clock.now, wall.now = 100.0 + seconds, seconds
