@@ -45,6 +45,9 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "uvloop": ("shardkv/process/event_loop.py",),
     "socket": (
         "labrpc/grpc/*",
+        "labrpc/listener.py",
+        "labrpc/pending_connections.py",
+        "labrpc/system/accepting.py",
         "labrpc/system/sockets.py",
         "simulator/applications/socket_guard.py",
         "shardkv/*",
@@ -79,6 +82,8 @@ NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
 NOT_SIMULATED: Final = (
     "raft/disk/*",
     "labrpc/clock.py",
+    "labrpc/listener.py",
+    "labrpc/pending_connections.py",
     "labrpc/system/*",
     "labrpc/grpc/*",
     "shardkv/aio.py",
@@ -104,6 +109,7 @@ NOT_SIMULATED: Final = (
     "shardkv/client/loop_thread.py",
     "shardkv/client/engine/tracing.py",
     "shardkv/client/wall_clock.py",
+    "shardkv/http/acceptor.py",
     "shardkv/http/connection.py",
     "shardkv/http/server.py",
     "shardkv/http/server_state.py",

@@ -11,9 +11,12 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
+from labrpc.calls import BULK, CONTROL
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access.rules import AccessRule
+from shardkv.client.engine.priority import PRIORITY
 from shardkv.errors import ShardKVError
+from shardkv.http.admission import HttpAdmission, Turn
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.browser_origin import (
     SAFE_METHODS,
@@ -145,6 +148,8 @@ credential for that user.
 _OPERATE: Final = AccessRule.OPERATE
 _LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
+_MEASURED_ERRORS: Final = frozenset({404, 409, 412})
+"""Statuses of requests that ran normally. Others end at once, or after waiting for a quorum."""
 
 
 class App:
@@ -156,6 +161,9 @@ class App:
         host: The configured host, against which `Host` is checked. None accepts any `Host`, for a
             port that other machines reach under names that the node does not know.
         tracing: The destination of request spans, or None to disable tracing.
+
+    Attributes:
+        admission: None until the node is running.
     """
 
     def __init__(
@@ -181,15 +189,17 @@ class App:
         self._authenticator = authenticator
         self._host = host
         self._budget = BodyBudget()
+        self.admission: HttpAdmission | None = None
 
     async def __call__(self, request: Request) -> None:
         methods, rest = self._match(request.path)
         route = methods.get(request.method)
         kind = "other" if route is None else route.kind
-        if request.query and kind == "get" and b"wait=" in request.query:
+        if request.query and route is not None and _is_long_poll(route, request):
             kind = "wait"  # A long poll's duration says nothing about the node's latency.
         started = self._metrics.start_request()
         status = CLIENT_CLOSED_STATUS
+        as_bulk = PRIORITY.set(BULK) if route is not None and route.priority == BULK else None
         try:
             reply = await (
                 self._handle(methods, route, rest, request)
@@ -206,6 +216,8 @@ class App:
             log.debug("client disconnected before the response was sent")
         finally:
             self._metrics.end_request(kind, status, started)
+            if as_bulk is not None:
+                PRIORITY.reset(as_bulk)
 
     def _match(self, raw: bytes) -> tuple[Methods, bytes]:
         """Return the routes that match a raw path (possibly none), and the rest of the path."""
@@ -238,6 +250,8 @@ class App:
         rule, path = (None, "*") if route is None else (route.rule, route.path)
         principal = self._authenticator.principal_for(request, rule, path)
         body = Body(request, self._budget, principal.ensure_authorized)
+        turn: Turn | None = None
+        is_measured = False
         try:
             self._check_request(request, rule)
             if not methods:
@@ -255,6 +269,19 @@ class App:
                     raise options.lookalike_error(request.headers)
                 if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
                     options.check_unused_body(unused)
+            if route.priority != CONTROL and self.admission is not None:
+                turn = Turn(self.admission, request, principal, is_read=options is None)
+                if (
+                    route.priority == BULK
+                    or route.kind == "watch"
+                    or (request.query and _is_long_poll(route, request))
+                ):
+                    await turn.start(route.priority)
+                    turn.end(is_measured=False)
+                elif request.is_complete or options is None:
+                    await turn.start()
+                else:
+                    body.admit = turn.start
             client = request.connection.peer.address
             context = RequestContext(
                 request.method, rest, request.query, request.headers, body, client, principal
@@ -262,6 +289,7 @@ class App:
             reply = await (
                 _run_audited(route, context) if rule is _OPERATE else route.handler(context)
             )
+            is_measured = True
             if isinstance(reply, StreamingReply):
                 return reply._replace(pieces=_authorized_chunks(reply, principal))
             # The read may have waited a long time, so authorize again before revealing its result.
@@ -269,15 +297,8 @@ class App:
                 await principal.ensure_authorized()
             return reply
         except (Problem, ShardKVError, ShardCtrlerError) as error:
-            principal.audit_failure(error)
-            # Audit only the problem's name, because its detail may quote request headers.
-            if isinstance(error, Problem) and error.status == 403:
-                principal.audit.record_rejection(principal.audit_event, error.name)
-            if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
-                return unknown_page_reply()
-            error_reply = problem_reply(_problem_with_hints(error, route, request.headers))
-            if error_reply.status in (429, 503) and _is_event_source(request.headers):
-                return event_stream_retry_reply(error_reply)
+            error_reply = _error_reply(error, route, request, principal)
+            is_measured = error_reply.status in _MEASURED_ERRORS
             return error_reply
         except ClientGone:
             raise
@@ -286,6 +307,8 @@ class App:
             return problem_reply(internal_error())
         finally:
             body.close()
+            if turn is not None:
+                turn.end(is_measured)
 
     def _check_request(self, request: Request, rule: AccessRule | None) -> None:
         headers = request.headers
@@ -309,6 +332,29 @@ class App:
             check_not_embedded(headers)
             if rule is AccessRule.KEYS:  # The response reveals which keys exist.
                 check_known_page(headers)
+
+
+def _is_long_poll(route: "Route", request: Request) -> bool:
+    return route.kind == "get" and b"wait=" in request.query
+
+
+def _error_reply(
+    error: Problem | ShardKVError | ShardCtrlerError,
+    route: "Route | None",
+    request: Request,
+    principal: Principal,
+) -> Reply:
+    """Audit an error, and return the response for it."""
+    principal.audit_failure(error)
+    # Audit only the problem's name, because its detail may quote request headers.
+    if isinstance(error, Problem) and error.status == 403:
+        principal.audit.record_rejection(principal.audit_event, error.name)
+    if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
+        return unknown_page_reply()
+    reply = problem_reply(_problem_with_hints(error, route, request.headers))
+    if reply.status in (429, 503) and _is_event_source(request.headers):
+        return event_stream_retry_reply(reply)
+    return reply
 
 
 async def _run_audited(route: "Route", context: RequestContext) -> Reply | StreamingReply:

@@ -86,6 +86,9 @@ class _Refused(Exception):
 class HttpConnection(asyncio.Protocol):
     """One client connection, which implements `shardkv.http.message.Connection`.
 
+    Args:
+        waited: For how many seconds the first request has waited in the listener.
+
     Attributes:
         idle_since: The loop time since which the connection has been waiting for another request,
             or None if it is busy or has not completed a request yet.
@@ -93,13 +96,15 @@ class HttpConnection(asyncio.Protocol):
 
     peer: Peer
 
-    def __init__(self, app: Application, state: ServerState) -> None:
+    def __init__(self, app: Application, state: ServerState, waited: float = 0.0) -> None:
         self._app, self._state = app, state
         self._loop = asyncio.get_running_loop()
         self._parser = self._new_parser()
         self.idle_since: float | None = None
         self._opened_at = self._loop.time()
+        self._waited = waited
         self._is_spare = False  # A spare connection exceeds the limit and may send only one probe.
+        self._is_satisfied = False  # Whether the client waited for the latest response.
 
         # The request that is being parsed.
         self._in_message = self._in_headers = False
@@ -247,6 +252,7 @@ class HttpConnection(asyncio.Protocol):
         """Start the next request, now that the oldest one is complete."""
         request.close()
         self._requests.popleft()
+        self._is_satisfied = not request.is_half_closed
         if not request.keep_alive:
             self._transport.close()
         elif self._requests:
@@ -263,7 +269,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)
         self._transport = LingeringTransport(transport, self._is_client_sending)
-        self.peer = _peer_of(transport)
+        self.peer = _peer_of(transport, self._opened_at)
         enable_keepalive(socket_of(transport), TCP_KEEPALIVE_SECONDS)
         state = self._state
         state.connections[self] = None
@@ -272,6 +278,8 @@ class HttpConnection(asyncio.Protocol):
             state.evict_connection()
         state.unauthenticated[self] = None
         self._is_spare = len(state.connections) > state.connections_max
+        if self._is_spare:
+            state.on_full()
         if state.is_out_of_spares:
             self._refuse(_too_many_connections(state.connections_max))
             return
@@ -282,6 +290,8 @@ class HttpConnection(asyncio.Protocol):
         self._state.unauthenticated.pop(self, None)
         self._cancel_headers_timer()
         self._transport.on_connection_lost()
+        if self._is_satisfied and not self._requests:
+            self._state.vacated += 1
         while self._requests:
             self._requests.pop().close()
         self._wake()
@@ -397,6 +407,7 @@ class HttpConnection(asyncio.Protocol):
         request = self._incoming = Request(
             self, self._method.decode(), url.path, url.query or b"", headers, version, keep_alive
         )
+        request.waited, self._waited = self._waited, 0.0
         if b"expect" in headers.by_name and version == "1.1":  # RFC 9110, section 10.1.1
             request.expects_continue = b"100-continue" in map(
                 bytes.lower, headers.values(b"expect")
@@ -525,20 +536,7 @@ class HttpConnection(asyncio.Protocol):
             self._send_problem(problem, self._method == b"HEAD")
 
     def _send_problem(self, problem: Problem, is_head: bool) -> None:
-        body = problem.body()
-        self._transport.write(
-            b"".join(
-                (
-                    _STATUS_LINES[problem.status],
-                    self._state.date_line(),
-                    b"content-type: %b\r\n" % MEDIA_TYPE.encode(),
-                    b"content-length: %d\r\n" % len(body),
-                    *(b"%b: %b\r\n" % header for header in problem.headers),
-                    b"connection: close\r\n\r\n",
-                    b"" if is_head else body,
-                )
-            )
-        )
+        self._transport.write(encode_problem(problem, self._state.date_line(), is_head=is_head))
         self.close()
 
     # Timeouts and closing
@@ -622,7 +620,23 @@ class HttpConnection(asyncio.Protocol):
         self._transport.abort()
 
 
-def _peer_of(transport: asyncio.Transport) -> Peer:
+def encode_problem(problem: Problem, date_line: bytes, *, is_head: bool) -> bytes:
+    """Encode the response with which a connection is rejected and closed."""
+    body = problem.body()
+    return b"".join(
+        (
+            _STATUS_LINES[problem.status],
+            date_line,
+            b"content-type: %b\r\n" % MEDIA_TYPE.encode(),
+            b"content-length: %d\r\n" % len(body),
+            *(b"%b: %b\r\n" % header for header in problem.headers),
+            b"connection: close\r\n\r\n",
+            b"" if is_head else body,
+        )
+    )
+
+
+def _peer_of(transport: asyncio.Transport, opened_at: float) -> Peer:
     client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
     return Peer(
         client[:2] if client else None,
@@ -631,4 +645,5 @@ def _peer_of(transport: asyncio.Transport) -> Peer:
         has_certificate(transport),
         peer_certificate_names(transport),
         client[0] if client else "",
+        opened_at,
     )

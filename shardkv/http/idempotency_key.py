@@ -71,7 +71,7 @@ class IdempotencyHeader(NamedTuple):
             return self.old
         except OutcomeUnknown:
             raise not_ready(
-                "timed out checking whether the idempotency key was already used; the write "
+                "timed out checking whether the idempotency key was already used; this attempt "
                 "was not applied"
             ) from None
         raise AssertionError(f"a key unexpectedly has version {_NEVER}")

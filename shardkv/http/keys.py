@@ -110,6 +110,7 @@ class KeyHandlers:
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         condition = parse_condition(request.headers, reads=True)
         request.principal.is_long_running = "wait" in query
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         if "ttl" in query and _wants_ttl(query, session):
@@ -142,6 +143,7 @@ class KeyHandlers:
         form = _reply_media_type(request.headers, sent)
         if form == JSON:
             key_text(key)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         echoed = value if sent == JSON else None
@@ -176,6 +178,7 @@ class KeyHandlers:
         form = _reply_media_type(request.headers, sent)
         if form == JSON:
             key_text(key)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
 
@@ -195,6 +198,7 @@ class KeyHandlers:
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         if (
@@ -223,6 +227,7 @@ class KeyHandlers:
         key = _query_key(query)
         consistency, max_age, timeout = parse_read_options(query)
         condition = parse_condition(request.headers, reads=True)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
@@ -256,6 +261,7 @@ class KeyHandlers:
         if value is None:
             raise BadRequest("the query parameter value is missing")
         ttl = parse_ttl(request.headers)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):

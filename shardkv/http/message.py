@@ -1,6 +1,6 @@
 """The request and connection types that the HTTP server passes to an application.
 
-The server (`server.py`) creates a `Request` once httptools has parsed the headers, and feeds it the
+`connection.py` creates a `Request` once httptools has parsed the headers, and feeds it the
 body as it arrives. The application reads the body with `Request.receive` and sends exactly one
 response through `Request.connection`.
 """
@@ -63,6 +63,8 @@ class Peer(NamedTuple):
     """The names in the client's certificate."""
     address: str = ""
     """The client's IP address, if it is known."""
+    opened_at: float = 0.0
+    """When the connection was opened, on the event loop's clock."""
 
 
 class Connection(Protocol):
@@ -106,11 +108,15 @@ class Request:
         is_complete: Whether the whole body has arrived.
         is_half_closed: Whether the client has stopped sending. It may or may not still be reading.
         is_closed: Whether the response has been sent, or can no longer be sent.
+        body_bytes: How much of the body has arrived.
+        waited: The seconds of the request's timeout that it has spent in queues.
+        on_disconnect: Called when the request becomes closed or half-closed.
     """
 
     __slots__ = (
         "_buffer",
         "_waiter",
+        "body_bytes",
         "connection",
         "expects_continue",
         "headers",
@@ -119,9 +125,11 @@ class Request:
         "is_half_closed",
         "keep_alive",
         "method",
+        "on_disconnect",
         "path",
         "query",
         "version",
+        "waited",
     )
 
     def __init__(
@@ -142,6 +150,9 @@ class Request:
         self.version = version
         self.keep_alive = keep_alive
         self.expects_continue = self.is_complete = self.is_closed = self.is_half_closed = False
+        self.body_bytes = 0
+        self.waited = 0.0
+        self.on_disconnect: Callable[[], None] | None = None
         self._buffer = bytearray()
         self._waiter: asyncio.Future[None] | None = None
 
@@ -194,6 +205,7 @@ class Request:
     def feed(self, piece: bytes) -> bool:
         """Buffer a chunk of the body, and return whether the buffer can take more."""
         self._buffer += piece
+        self.body_bytes += len(piece)
         if self._waiter is not None:
             self._wake()
         return len(self._buffer) <= BUFFER_BYTES_MAX
@@ -207,11 +219,15 @@ class Request:
     def feed_eof(self) -> None:
         """Record that the client has closed its sending side after this complete request."""
         self.is_half_closed = True
+        if self.on_disconnect is not None:
+            self.on_disconnect()
         self._wake()
 
     def close(self) -> None:
         """Record that the response has been sent or that the client has disconnected."""
         self.is_closed = True
+        if self.on_disconnect is not None:
+            self.on_disconnect()
         if self._waiter is not None:
             self._wake()
 

@@ -141,6 +141,15 @@ def overloaded(limit: int, what: str) -> Problem:
     return Problem(429, "overloaded", detail, retry_after())
 
 
+def shed(retry_seconds: float = RETRY_SECONDS) -> Problem:
+    """Return the 429 problem for a request that admission control did not start."""
+    detail = (
+        "this node is overloaded; this attempt had no effect, but an earlier attempt may have "
+        "been applied. Retry later"
+    )
+    return Problem(429, "overloaded", detail, retry_after(retry_seconds))
+
+
 def problem_of(error: Problem | ShardKVError | ShardCtrlerError) -> Problem:
     """Convert a store or controller error to a problem. A problem is returned unchanged.
 

@@ -151,6 +151,20 @@ def parse_timeout(query: Mapping[str, bytes]) -> float:
     return seconds
 
 
+@lru_cache(32)  # Clients send the same few values with every request.
+def _valid_timeout(raw: bytes) -> float | None:
+    try:
+        return parse_timeout({"timeout": percent_decoded(raw)})
+    except BadRequest:
+        return None
+
+
+def stated_timeout(query: bytes) -> float | None:
+    """Return a raw query's timeout, if it has a valid one. The handler reports an invalid one."""
+    _, found, rest = (b"&" + query).partition(b"&timeout=")
+    return _valid_timeout(rest.partition(b"&")[0]) if found else None
+
+
 def parse_seconds(raw: bytes, what: str) -> float:
     """Parse a parameter that holds a number of seconds."""
     text = raw.decode("utf-8", "replace")
@@ -449,9 +463,12 @@ class Body:
     Args:
         reauthorize: Raises an error if the client is no longer authorized. The body can arrive long
             after the headers with which the request was authorized.
+
+    Attributes:
+        admit: If set, `read` awaits it once the whole body has arrived.
     """
 
-    __slots__ = ("_budget", "_reauthorize", "_request", "_reserved")
+    __slots__ = ("_budget", "_reauthorize", "_request", "_reserved", "admit")
 
     def __init__(
         self, request: Request, budget: BodyBudget, reauthorize: Callable[[], Awaitable[None]]
@@ -459,6 +476,7 @@ class Body:
         self._reauthorize = reauthorize
         self._request = request
         self._budget = budget
+        self.admit: Callable[[], Awaitable[None]] | None = None
         self._reserved = 0
 
     async def read(self, bytes_max: int) -> bytes:
@@ -473,7 +491,7 @@ class Body:
         body, is_last = await self._next_chunk(BODY_SECONDS)
         size = len(body)
         self._check_size(size, bytes_max)
-        if is_last:  # Most bodies arrive in a single chunk.
+        if is_last and self.admit is None:  # Most bodies arrive in a single chunk.
             return body
         pieces = [body]
         self._reserve(size)
@@ -485,7 +503,14 @@ class Body:
             self._check_size(size, bytes_max)
             self._reserve(len(piece))
             pieces.append(piece)
+        if self.admit is not None:
+            await self.admit()
         return b"".join(pieces)
+
+    def remaining(self, timeout: float) -> float:
+        """Return what the wait for admission has left of a timeout. Call this after `read`."""
+        waited = self._request.waited
+        return max(timeout - waited, TIMEOUT_SECONDS_MIN) if waited else timeout
 
     async def pieces(self) -> AsyncIterator[bytes]:
         """Yield the body's chunks as they arrive, with no size limit.
@@ -612,4 +637,5 @@ async def read_json_request(
     timeout = parse_timeout(parse_query(request.query, "timeout"))
     negotiate_media_type(request.headers, JSON)
     expect_json(request.headers)
-    return parse_json(await request.body.read(bytes_max), fields, needed), timeout
+    body = await request.body.read(bytes_max)
+    return parse_json(body, fields, needed), request.body.remaining(timeout)

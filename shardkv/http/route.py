@@ -3,11 +3,14 @@
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
+from labrpc.calls import BULK, CONTROL, NORMAL
 from shardkv.access.rules import AccessRule
 from shardkv.http.options import WriteOptions
 from shardkv.http.replies import Reply, StreamingReply
+
+_BULK_KINDS: Final = frozenset({"delete_range", "file", "list", "usage"})
 
 
 @dataclass(frozen=True)
@@ -30,6 +33,13 @@ class Route:
     """The OpenAPI operation, or None to omit the route from the document."""
     header_hint: str = ""
     """For a write, the hint that is shown when a request has an unsupported safety option."""
+
+    @cached_property
+    def priority(self) -> int:
+        """The priority for admission. Only routes that access keys wait, and renewals do not."""
+        if self.rule is not AccessRule.KEYS or self.kind == "renew":
+            return CONTROL
+        return BULK if self.kind in _BULK_KINDS else NORMAL
 
     @cached_property
     def options(self) -> WriteOptions | None:

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from labrpc.calls import CONTROL
 from shardkv.access.rules import AccessRule
 from shardkv.http import openapi, usage
 from shardkv.http.actions import ActionHandlers
@@ -230,6 +231,11 @@ ROUTES: Final = (
     Route("GET", "/favicon.svg", "page", WebUiHandlers.icon, _OPEN),
     Route("GET", "/assets/{file}", "page", WebUiHandlers.asset, _OPEN),
 )  # fmt: skip
+
+URGENT_PATHS: Final = frozenset(
+    route.path.encode() for route in ROUTES if route.priority == CONTROL
+)
+"""A new connection that starts with a request for one of these paths is served first."""
 
 
 def bind_routes(routes: Iterable[Route], owners: Iterable[object]) -> list[Route]:

@@ -2,16 +2,21 @@
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
-from labrpc.grpc.direct.tls_port import TlsPort
-from shardkv.http.connection import HttpConnection
+from labrpc.listener import Listener
+from labrpc.system.resources import open_file_limit
+from shardkv.http.acceptor import Acceptor
+from shardkv.http.admission import HttpAdmission
+from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
+    HALF_CLOSE_SECONDS,
     STOP_SECONDS,
 )
 from shardkv.http.message import Application
 from shardkv.http.server_state import ServerState
+from shardkv.node.open_files import pending_http_limit
 
 BACKLOG: Final = 4096
 """Size of the listen backlog; the kernel may cap it at a lower value.
@@ -27,6 +32,8 @@ class HttpServer:
         app: Handles the requests.
         wall_clock: Returns seconds since the epoch, for `Date`.
         is_protected: Returns whether the cluster currently requires authentication.
+        admission: Returns the admission queues of the application, if it has any.
+        urgent_paths: The paths whose new connections do not wait behind others.
     """
 
     def __init__(
@@ -34,12 +41,17 @@ class HttpServer:
         app: Application,
         wall_clock: Callable[[], float],
         is_protected: Callable[[], bool] = lambda: False,
+        admission: Callable[[], HttpAdmission | None] = lambda: None,
+        urgent_paths: Collection[bytes] = PROBE_PATHS,
     ) -> None:
         self._app = app
         self._loop = asyncio.get_running_loop()
         self._state = ServerState(self._loop, wall_clock)
         self._state.is_protected = is_protected
-        self._server: asyncio.AbstractServer | TlsPort | None = None
+        self._server: Listener | None = None
+        self._acceptor: Acceptor | None = None
+        self._admission = admission
+        self._urgent_paths = urgent_paths
 
     @property
     def connections(self) -> int:
@@ -56,23 +68,22 @@ class HttpServer:
         Raises:
             OSError: The port cannot be opened.
         """
-        if tls is None:
-            self._server = await self._loop.create_server(
-                self._new_connection, host=host, port=port, backlog=BACKLOG
-            )
-        else:
-            server = TlsPort(self._new_connection, tls, handshakes_max=self._state.connections_max)
-            await server.open(host, port, backlog=BACKLOG)
-            self._server = server
-
-    def _new_connection(self) -> HttpConnection:
-        return HttpConnection(self._app, self._state)
+        acceptor = Acceptor(self._app, self._state, tls, self._admission, self._urgent_paths)
+        listener = Listener(
+            acceptor,
+            pending_max=pending_http_limit(open_file_limit()),
+            half_close_seconds=HALF_CLOSE_SECONDS if tls is None else 0.0,
+        )
+        await listener.open(host, port, backlog=BACKLOG)
+        self._state.on_full = listener.record_refusal
+        self._server, self._acceptor = listener, acceptor
 
     async def close(self) -> None:
         """Stop accepting connections, wait briefly for in-flight requests, and abort the rest."""
-        if self._server is None:
+        if self._server is None or self._acceptor is None:
             return
         self._server.close()
+        await self._acceptor.close()
         for connection in list(self._state.connections):
             connection.shutdown()
         tasks = list(self._state.tasks)

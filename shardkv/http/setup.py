@@ -11,6 +11,7 @@ from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import check_bindable, listen_when_free
 from labrpc.transport import Address
 from shardkv.http.actions import ActionHandlers
+from shardkv.http.admission import HttpAdmission
 from shardkv.http.app import App
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.cluster_events import ClusterMonitor
@@ -26,7 +27,7 @@ from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.openapi import OpenApiHandlers
 from shardkv.http.page import WebUiHandlers
 from shardkv.http.problems import not_ready
-from shardkv.http.routes import ROUTES, bind_routes
+from shardkv.http.routes import ROUTES, URGENT_PATHS, bind_routes
 from shardkv.http.server import HttpServer
 from shardkv.http.siblings import SiblingHandlers
 from shardkv.http.status import StatusHandlers, Warnings, no_warnings
@@ -150,7 +151,9 @@ class NodeHttp:
             CannotListen: The port cannot be opened for any other reason.
         """
         await check_bindable(self._config.address)
-        server = HttpServer(self.app, self._wall_clock, self._is_protected)
+        server = HttpServer(
+            self.app, self._wall_clock, self._is_protected, lambda: self.app.admission, URGENT_PATHS
+        )
         listen = partial(server.start, self._config.host, self._config.port, self._tls)
         try:
             await listen_when_free(self._config.address, listen)
@@ -162,6 +165,7 @@ class NodeHttp:
     def run(self, node: RunningNode) -> None:
         """Start serving all routes, now that the node is running."""
         self.node = node
+        self.app.admission = HttpAdmission(node.assembly.service.metrics)
         context = node.monitor_context()
         self._monitor = ClusterMonitor(context, self._timestamp)
         self._monitor.start()

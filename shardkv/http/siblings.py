@@ -50,6 +50,7 @@ class SiblingHandlers:
     async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /copies/{key}`: return the key and its siblings."""
         key, timeout = parse_key_request(request)
+        timeout = request.body.remaining(timeout)
         found = await read_siblings(self._clerk(request.principal), key, timeout)
         own = row_document(ListEntry(key=key, version=found.row.version, value=found.row.value))
         copies = [
@@ -63,12 +64,14 @@ class SiblingHandlers:
         key, seen, timeout = _parse_merge(request)
         value, _ = await read_value(request)
         clerk = self._clerk(request.principal)
+        timeout = request.body.remaining(timeout)
         return _merge_reply(*await merge_seen(clerk, key, value, seen, timeout))
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /copies/{key}?seen=`: delete the siblings and keep the key's value."""
         key, seen, timeout = _parse_merge(request)
         clerk = self._clerk(request.principal)
+        timeout = request.body.remaining(timeout)
         return _merge_reply(*await merge_seen(clerk, key, None, seen, timeout))
 
 

@@ -145,6 +145,7 @@ class TransactionHandlers:
         operations = parse_batch(await request.body.read(BATCH_BODY_BYTES_MAX))
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
+        timeout = request.body.remaining(timeout)
         deadline = Deadline(timeout)
         with session_token_on_errors(session):
             token = (

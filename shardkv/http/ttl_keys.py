@@ -50,6 +50,7 @@ class TtlHandlers:
     async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
         key, timeout = parse_key_request(request)
+        timeout = request.body.remaining(timeout)
         clerk = self._clerk(request.principal)
         ttl_result = await store_internals(clerk).get_ttl(key, timeout=timeout)
         if not ttl_result.version:
@@ -64,6 +65,7 @@ class TtlHandlers:
             await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl"
         )
         ttl: float = fields["ttl"]
+        timeout = request.body.remaining(timeout)
         if not await self._clerk(request.principal).expire(key, ttl, timeout=timeout):
             raise key_not_found()
         return _ttl_reply(ttl)
@@ -71,6 +73,7 @@ class TtlHandlers:
     async def delete(self, request: RequestContext) -> Reply:
         """Remove the key's TTL."""
         key, timeout = parse_key_request(request)
+        timeout = request.body.remaining(timeout)
         if not await self._clerk(request.principal).persist(key, timeout=timeout):
             raise key_not_found()
         return _ttl_reply(None)

@@ -21,6 +21,8 @@ OTHER_FILES: Final = 100
 """Descriptors reserved for logs, files being written, Python and gRPC."""
 PEERS_MAX: Final = 1024
 HTTP_MAX: Final = 1024
+HTTP_PENDING_MIN: Final = 16
+HTTP_PENDING_MAX: Final = 8192
 
 
 class ConnectionLimits(NamedTuple):
@@ -31,6 +33,16 @@ class ConnectionLimits(NamedTuple):
     http: int
 
 
+def _files_for_ports(files: int) -> int:
+    return files - min(files // 5, TABLES_MAX) - OTHER_FILES
+
+
+def pending_http_limit(files: int) -> int:
+    """Return how many connections may wait for the HTTP server. They use the rest of its share."""
+    unused = 2 * _files_for_ports(files) // 16 - HTTP_MAX
+    return min(max(unused, HTTP_PENDING_MIN), HTTP_PENDING_MAX)
+
+
 def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:
     """Divide the available file descriptors among the ports.
 
@@ -38,7 +50,7 @@ def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:
     descriptor is allowed for a connection that is still in its handshake.
     """
     each = 3 if tls else 2
-    left = files - min(files // 5, TABLES_MAX) - OTHER_FILES
+    left = _files_for_ports(files)
     # Outgoing peer connections get 2 of the 16 shares, the same as incoming ones.
     peers = min(PEERS_MAX, 2 * left // (16 * each))
     reserved = min(RESERVED_CONNECTIONS, left // (16 * each))

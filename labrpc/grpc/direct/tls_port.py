@@ -4,7 +4,7 @@ asyncio notifies a protocol of a connection only after the TLS handshake. A limi
 would miss connections that never send anything, each of which costs a socket. A handshake also
 takes 1 to 15 ms of event loop time, so hundreds of clients reconnecting after an outage would block
 the loop for as long as an election timeout. This listener therefore starts handshakes one at a time
-and lets other work run in between.
+and lets other work run in between. It skips the handshake of a client that has left meanwhile.
 """
 
 import asyncio
@@ -15,13 +15,18 @@ import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Final
+from zlib import crc32
 
 from labrpc.limits import HANDSHAKE_SECONDS
+from labrpc.listener import listen
+from labrpc.system.accepting import has_peer_left
 
 HANDSHAKE_GAP_TURNS: Final = 3
 """Number of event loop iterations between the starts of two handshakes."""
 SILENT_SECONDS: Final = 0.5
 """Time after which a connection that has sent nothing gives way to a new one at the limit."""
+_SESSION_ID_OFFSET: Final = 43
+_FINGERPRINT_BYTES: Final = 128
 
 log = logging.getLogger("labrpc.grpc.tls_port")
 
@@ -52,23 +57,14 @@ class TlsPort:
         self._connect = asyncio.get_running_loop().connect_accepted_socket
         self.handshakes = 0
 
+    @property
+    def queued(self) -> int:
+        """The number of clients that are waiting for their handshake to start."""
+        return len(self._owned) - len(self._silent)
+
     async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
         """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
-        loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        try:
-            for family, _, _, _, address in dict.fromkeys(found):
-                listening = socket.socket(family, socket.SOCK_STREAM)
-                self._sockets.append(listening)
-                listening.setblocking(False)
-                listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                if family == socket.AF_INET6:
-                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                listening.bind(address)
-                listening.listen(backlog)
-        except OSError:
-            self.close()
-            raise
+        self._sockets = await listen(host, port, backlog)
         for listening in self._sockets:
             self._spawn(self._accept(listening))
 
@@ -137,6 +133,8 @@ class TlsPort:
                 await _wait_readable(accepted)
                 self._silent.pop(accepted, None)
                 async with self._handshake_lock:
+                    if has_peer_left(accepted):
+                        return
                     handshake = self._spawn(self._hand_over(accepted, protocol_factory))
                     handshake.add_done_callback(_log_failure)
                     for _ in range(HANDSHAKE_GAP_TURNS):
@@ -181,6 +179,14 @@ async def _wait_readable(accepted: socket.socket) -> None:
         await ready
     finally:
         loop.remove_reader(accepted)
+
+
+def class_of_hello(head: bytes) -> int:
+    """Hash the cipher suites and first extensions of a ClientHello, which vary with the program."""
+    if len(head) <= _SESSION_ID_OFFSET:
+        return 0
+    start = _SESSION_ID_OFFSET + 1 + head[_SESSION_ID_OFFSET]
+    return crc32(head[start : start + _FINGERPRINT_BYTES])
 
 
 def has_certificate(transport: asyncio.BaseTransport) -> bool:

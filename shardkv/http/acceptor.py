@@ -1,0 +1,112 @@
+"""Decides which new connections the HTTP server takes from its listener, and how many.
+
+During a flood, the port takes only as many connections as keep the node busy. Their requests then
+succeed in time, so their clients keep them open, and no work is spent on replacing them.
+"""
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Final
+
+from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
+from labrpc.pending_connections import URGENT
+from shardkv.http.admission import HttpAdmission, class_of_path
+from shardkv.http.connection import HttpConnection, encode_problem
+from shardkv.http.message import Application
+from shardkv.http.problems import shed
+from shardkv.http.server_state import ServerState
+
+log = logging.getLogger("shardkv.http.wire")
+
+CONNECTIONS_PER_TURN: Final = 4
+"""How many connections a node with spare capacity takes in one iteration of its event loop."""
+HANDSHAKES_QUEUED_MAX: Final = 4
+"""Further TLS connections stay with the listener, which can still reorder them."""
+
+
+class Acceptor:
+    """Implements `labrpc.listener.ConnectionHandler`. `HttpServer` describes the arguments."""
+
+    def __init__(
+        self,
+        app: Application,
+        state: ServerState,
+        tls: ssl.SSLContext | None,
+        admission: Callable[[], HttpAdmission | None],
+        urgent_paths: Collection[bytes],
+    ) -> None:
+        self._new_connection = partial(HttpConnection, app, state)
+        self._state = state
+        self._admission = admission
+        self._urgent_paths = frozenset(urgent_paths)
+        self._loop = asyncio.get_running_loop()
+        self._tls: TlsPort | None = None
+        if tls is not None:
+            self._tls = TlsPort(self._new_connection, tls, handshakes_max=state.connections_max)
+        self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
+        self._rejection = self._rejection_date = b""
+
+    def classify(self, head: bytes) -> int:
+        if self._tls is not None:
+            return class_of_hello(head)
+        words = head.split(b" ", 2)
+        path = words[1].partition(b"?")[0] if len(words) > 1 else b""
+        return URGENT if path in self._urgent_paths else class_of_path(path)
+
+    def allowance(self, is_flooded: bool) -> int:
+        state, admission = self._state, self._admission()
+        is_busy = admission is not None and admission.is_busy
+        vacated, state.vacated = state.vacated, 0
+        if is_flooded:
+            if admission is not None:
+                admission.record_flood()
+            # Clients without keep-alive need their connections replaced, or the node would idle.
+            count = vacated * 3 // 4 if is_busy else vacated + 1
+            if len(state.connections) >= state.connections_max:
+                count = min(count, 1)  # It may replace an idle connection.
+        else:
+            count = 1 if is_busy else CONNECTIONS_PER_TURN
+        if self._tls is not None:
+            count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
+        return count
+
+    def serve(self, connection: socket.socket, waited: float) -> None:
+        if self._tls is not None:
+            self._tls.adopt(connection, self._new_connection)
+        else:
+            self._adopting[connection] = self._loop.create_task(self._adopt(connection, waited))
+
+    def rejection(self, head: bytes) -> bytes:
+        if self._tls is not None:
+            return b""  # The client cannot have sent a request before the handshake.
+        date = self._state.date_line()
+        if head.startswith(b"HEAD "):
+            return encode_problem(shed(), date, is_head=True)
+        if date != self._rejection_date:
+            self._rejection = encode_problem(shed(), date, is_head=False)
+            self._rejection_date = date
+        return self._rejection
+
+    def on_dropped(self, has_left: bool) -> None:
+        if (admission := self._admission()) is not None:
+            admission.count_shed(has_left)
+
+    async def close(self) -> None:
+        """End the TLS handshakes, and wait until the other sockets have become connections."""
+        if self._tls is not None:
+            self._tls.close()
+        await asyncio.gather(*self._adopting.values())
+
+    async def _adopt(self, connection: socket.socket, waited: float) -> None:
+        new_connection = partial(self._new_connection, waited)
+        try:
+            await self._loop.connect_accepted_socket(new_connection, connection)
+        except OSError as error:
+            log.debug("cannot serve an HTTP connection: %s", error)
+            connection.close()
+        finally:
+            del self._adopting[connection]

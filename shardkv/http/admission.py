@@ -1,0 +1,166 @@
+"""Applies the node's admission policy (`labrpc/admission/`) to HTTP requests.
+
+Invariant: **a request is rejected only before its handler has called the store.** The rejection
+speaks only for this attempt, because the request may be a retry of a write that was applied.
+
+The policy learns from the latency of requests, which must therefore depend on the load alone. A
+request is admitted after its password has been checked and its body has arrived. Long polls,
+streams and bulk work wait for their turn, but are not measured.
+"""
+
+import asyncio
+from math import inf
+from typing import Final
+from zlib import crc32
+
+from labrpc.admission.queue import AdmissionQueue, Ticket
+from labrpc.calls import BULK, NORMAL, UNKNOWN_CALLER, Caller
+from labrpc.pending_connections import CLASSES
+from shardkv.group.server.request_metrics import RequestMetrics
+from shardkv.http.limits import HALF_CLOSE_SECONDS, TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
+from shardkv.http.message import ClientGone, Request
+from shardkv.http.problems import shed
+from shardkv.http.requests import stated_timeout
+from shardkv.limits import BYTES_PER_COST
+from shardkv.node.auth.principal import Principal
+
+BUSY_SECONDS: Final = 0.3
+"""For how long after a request had to wait the port has no use for more connections."""
+ESTABLISHED_SECONDS: Final = 1.0
+"""A connection that was opened this long before requests began to wait is not part of the spike."""
+EPISODE_GAP_SECONDS: Final = 5.0
+"""An episode of overload ends when no request has had to wait for this long."""
+
+
+class HttpAdmission:
+    """The admission queues of a node's HTTP port."""
+
+    def __init__(self, metrics: RequestMetrics) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.reads = metrics.admission.new_queue()
+        self.writes = metrics.admission.new_queue()
+        self._metrics = metrics
+        self._episode_started_at = self._waited_at = -inf
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the open connections already bring more requests than may run."""
+        is_waiting = bool(self.reads.queued or self.writes.queued)
+        return is_waiting or self.loop.time() - self._waited_at < BUSY_SECONDS
+
+    def count_shed(self, is_expired: bool) -> None:
+        """Count a request whose client gave up or whose timeout passed, or else a rejected one."""
+        self._metrics.count_rejected("expired" if is_expired else "overloaded")
+
+    def record_flood(self) -> None:
+        """Report the node as shedding load, although the excess never reaches the queues."""
+        self.writes.record_backpressure()
+
+    def source_of_waiting(self, request: Request, user: str) -> object:
+        """Record that a request has to wait, and return the source whose share it uses.
+
+        A connection is no use as a source, since a client opens one for each concurrent request.
+        """
+        now, peer = self.loop.time(), request.connection.peer
+        if now - self._waited_at > EPISODE_GAP_SECONDS:
+            self._episode_started_at = now
+        self._waited_at = now
+        is_established = peer.opened_at < self._episode_started_at - ESTABLISHED_SECONDS
+        return peer.address, user, class_of_path(request.path), is_established
+
+
+def class_of_path(path: bytes) -> int:
+    """Hash a path up to its last slash. Programs that share an address rarely share a prefix."""
+    return crc32(path.rpartition(b"/")[0] or path) % CLASSES
+
+
+class Turn:
+    """The admission of one request. Call `end` when its handler has returned."""
+
+    __slots__ = (
+        "_admission",
+        "_is_abandoned",
+        "_principal",
+        "_queue",
+        "_request",
+        "_ticket",
+    )
+
+    def __init__(
+        self, admission: HttpAdmission, request: Request, principal: Principal, is_read: bool
+    ) -> None:
+        self._admission = admission
+        self._request = request
+        self._principal = principal
+        self._queue: AdmissionQueue = admission.reads if is_read else admission.writes
+        self._ticket: Ticket | None = None
+        self._is_abandoned = False
+
+    async def start(self, priority: int = NORMAL) -> None:
+        """Return when the request may run, and add the delay to `Request.waited`.
+
+        Raises:
+            Problem: The request is rejected.
+            ClientGone: The client disconnected.
+        """
+        request = self._request
+        if request.is_closed:
+            self._admission.count_shed(True)
+            raise ClientGone
+        caller = UNKNOWN_CALLER
+        # The timeout of bulk work applies to each of its steps.
+        if request.query and priority != BULK and (timeout := stated_timeout(request.query)):
+            caller = Caller(None, self._admission.loop.time() + timeout - request.waited)
+        else:
+            request.waited = 0.0  # Only a client's own timeout includes the wait to be accepted.
+        cost = 1 + request.body_bytes // BYTES_PER_COST
+        self._ticket = self._queue.try_admit(cost, caller)
+        if self._ticket is None:
+            await self._wait(cost, caller.deadline, priority)
+            await self._principal.ensure_authorized()
+
+    def end(self, is_measured: bool) -> None:
+        """Let the next request start. Further calls do nothing."""
+        ticket, self._ticket = self._ticket, None
+        if ticket is None:
+            return
+        if is_measured:
+            self._queue.release(ticket)
+        else:
+            self._queue.discard(ticket)
+
+    async def _wait(self, cost: int, deadline: float, priority: int) -> None:
+        admission, request = self._admission, self._request
+        started = admission.loop.time()
+        if deadline == inf and priority != BULK:
+            deadline = started + TIMEOUT_SECONDS_DEFAULT
+        source = admission.source_of_waiting(request, self._principal.user.name)
+        self._ticket = await self._wait_while_connected(cost, Caller(source, deadline, priority))
+        now = admission.loop.time()
+        is_expired = self._is_abandoned or deadline - now < TIMEOUT_SECONDS_MIN
+        if self._ticket is None or is_expired:
+            self.end(False)
+            admission.count_shed(is_expired)
+            raise ClientGone if request.is_closed else shed(self._queue.retry_seconds)
+        request.waited += now - started
+
+    async def _wait_while_connected(self, cost: int, caller: Caller) -> Ticket | None:
+        """Unlike `requests.while_connected`, this needs no second task and keeps the body."""
+        request, loop, task = self._request, self._admission.loop, asyncio.current_task()
+        assert task is not None, "a request runs in its connection's task"
+        half_close_until = loop.time() + HALF_CLOSE_SECONDS
+
+        def on_disconnect() -> None:
+            if not self._is_abandoned and (request.is_closed or loop.time() >= half_close_until):
+                self._is_abandoned = True
+                task.cancel()
+
+        request.on_disconnect = on_disconnect
+        try:
+            return await self._queue.wait(cost, caller)
+        except asyncio.CancelledError:
+            if not self._is_abandoned or task.uncancel():
+                raise  # The server is stopping.
+            return None
+        finally:
+            request.on_disconnect = None
