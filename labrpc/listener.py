@@ -13,40 +13,37 @@ had any effect.
 - While clients keep waiting, the others are served in order and none is rejected, so bursts pass.
 - Once many clients leave, the port is *flooded*. The newest connections then go first, as far as
   the server has capacity, and the oldest are rejected.
-- Even dropping connections can take all of the CPU, so it gets only `TIME_SHARE`. Beyond that, a
-  short listen queue makes the kernel ignore the excess, which may include probes.
+- Even dropping connections can take all of the CPU, so it gets only `TIME_SHARE`. Beyond that, the
+  kernel ignores most attempts from the flooding addresses (`flood.py`), including their probes.
 """
 
 import asyncio
 import logging
 import socket
 import time
-from collections import deque
 from collections.abc import Callable
 from itertools import islice
 from math import inf
 from typing import Final, Protocol
 
+from labrpc.flood import FloodState
 from labrpc.pending_connections import PendingConnection, PendingConnections, Queue
 from labrpc.system.accepting import accept, has_peer_left, send_farewell, to_socket
+from labrpc.system.syn_filter import filter_syns
 
 log = logging.getLogger(__name__)
 
-FLOOD_DROPS: Final = 16
-FLOOD_SECONDS: Final = 1.0
-"""The port is flooded while `FLOOD_DROPS` connections were abandoned or displaced in this time."""
 PATIENCE_SECONDS_MIN: Final = 0.05
 """A connection is not expected to be abandoned sooner than this."""
 WAIT_SECONDS_MAX: Final = 2.0
 """A flooded port rejects a connection after this long."""
-TIME_SHARE: Final = 0.45
-TURN_SECONDS_MAX: Final = 0.05
-POLL_SECONDS: Final = 0.005
+TIME_SHARE: Final = 0.25
+TURN_SECONDS_MAX: Final = 0.03
+POLL_SECONDS: Final = 0.025
 BATCH: Final = 16
 """The number of connections that are handled between two readings of the clock."""
-BACKLOG_SECONDS: Final = 0.3
-"""The listen queue of a flooded port holds as many connections as are accepted in this time."""
-BACKLOG_MIN: Final = 256
+THROTTLED_BACKLOG: Final = 256
+"""A short listen queue keeps its connections fresh even if the SYN filter misses the flood."""
 ACCEPT_RETRY_SECONDS: Final = 1.0
 
 
@@ -94,15 +91,13 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._families: dict[socket.socket, int] = {}
         self._pending = PendingConnections(handler.classify)
-        self._dropped_at = deque([-inf] * FLOOD_DROPS, FLOOD_DROPS)
-        self._is_flooded = False
+        self._flood = FloodState(clock())
         # Invariant: an open listener either has its next turn scheduled, or watches its sockets.
         self._next_turn: asyncio.Handle | None = None
         self._accept_after = -inf
         self._credit = TURN_SECONDS_MAX
-        self._credited_at = self._resized_at = clock()
+        self._credited_at = clock()
         self._backlog = 0
-        self._accepted = 0  # Since `_resized_at`.
 
     async def open(self, host: str | None, port: int, *, backlog: int) -> None:
         """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
@@ -123,9 +118,9 @@ class Listener:
             self._pending.remove(connection)
             connection.socket.close()
 
-    def record_refusal(self) -> None:
+    def record_refusal(self, address: str) -> None:
         """Record that the server has refused a connection, which is a sign of a flood too."""
-        self._dropped_at.append(self._clock())
+        self._flood.record_drop(address, self._clock())
 
     def _watch_sockets(self) -> None:
         self._next_turn = None
@@ -134,24 +129,34 @@ class Listener:
 
     def _take_turn(self) -> None:
         now = self._clock()
-        self._credit = min(self._credit + TIME_SHARE * (now - self._credited_at), TURN_SECONDS_MAX)
-        self._credited_at = now
+        if self._next_turn is None:
+            self._flood.caught_up_at = now
         served = 0
         try:
-            self._update_flood_state(now)
-            until = now + (self._credit if self._is_flooded else TURN_SECONDS_MAX)
-            while self._clock() < until:
-                if max(self._drop_oldest(now), self._accept(now)) < BATCH:
-                    break
-            self._pending.sort_silent(now)
-            if self._is_flooded:
-                self._credit = max(self._credit - (self._clock() - now), -TURN_SECONDS_MAX)
+            if self._flood.update(now):
+                self._apply_throttling()
+            self._drain_listen_queue(now)
             served = self._serve_next(now)
+            self._flood.served += served
         finally:
             self._schedule_turn(now, served)
 
+    def _drain_listen_queue(self, now: float) -> None:
+        """Accept, sort and drop connections for as long as `TIME_SHARE` allows."""
+        pending = self._pending
+        credit = min(self._credit + TIME_SHARE * (now - self._credited_at), TURN_SECONDS_MAX)
+        if credit <= 0 and not (pending.all or self._flood.is_flooded):
+            self._accept(now)  # The server is waiting for these, so the time is not wasted.
+        while self._clock() < now + credit:
+            dropped = self._drop_oldest(now) if pending.all else 0
+            if max(dropped, self._accept(now)) < BATCH:
+                break
+        pending.sort_silent(now)
+        self._credit = max(credit - (self._clock() - now), -TURN_SECONDS_MAX)
+        self._credited_at = now
+
     def _schedule_turn(self, now: float, served: int) -> None:
-        if not (self._pending.all or self._is_flooded or now < self._accept_after):
+        if not (self._pending.all or self._flood.is_flooded or now < self._accept_after):
             if self._next_turn is not None:
                 self._watch_sockets()
             return
@@ -160,46 +165,50 @@ class Listener:
                 self._loop.remove_reader(listening.fileno())
         self._next_turn = self._loop.call_later(0 if served else POLL_SECONDS, self._take_turn)
 
-    def _update_flood_state(self, now: float) -> None:
-        """Decide whether the port is flooded, and size the listen queue accordingly."""
-        is_flooded = now - self._dropped_at[0] < FLOOD_SECONDS
-        seconds = now - self._resized_at
-        if is_flooded != self._is_flooded:
-            backlog = self._backlog
-        elif is_flooded and seconds >= FLOOD_SECONDS:
-            backlog = max(BACKLOG_MIN, int(BACKLOG_SECONDS * self._accepted / seconds))
-        else:
-            return
-        self._is_flooded, self._resized_at, self._accepted = is_flooded, now, 0
+    def _apply_throttling(self) -> None:
+        share, addresses = self._flood.share, self._flood.heavy_addresses()
         for listening in self.sockets:
-            listening.listen(min(backlog, self._backlog))
+            listening.listen(self._backlog if share == 1 else min(self._backlog, THROTTLED_BACKLOG))
+            try:
+                filter_syns(listening, addresses, share)
+            except OSError as error:
+                log.debug("cannot filter connection attempts: %s", error)
 
     def _accept(self, now: float) -> int:
         """Accept a batch of connections from each socket, and return their number."""
-        pending, before = self._pending, self._accepted
+        pending, flood = self._pending, self._flood
+        count = emptied = 0
         for listening, family in self._families.items():
             for _ in range(BATCH):
                 is_full = len(pending.all) >= self._pending_max
-                if now < self._accept_after or (is_full and not self._is_flooded):
+                if now < self._accept_after or (is_full and not self._flood.is_flooded):
                     break
                 try:
                     accepted, address = accept(listening, family)
                 except (BlockingIOError, ConnectionAbortedError):
+                    emptied += 1
                     break
                 except OSError as error:  # Probably out of file descriptors.
                     log.warning("cannot accept a connection: %s", error)
                     self._accept_after = now + ACCEPT_RETRY_SECONDS
                     break
-                self._accepted += 1
+                count += 1
+                if flood.share < 1 and has_peer_left(accepted, self._half_close_seconds):
+                    accepted.close()
+                    self._handler.on_dropped(has_left=True)
+                    continue
                 if is_full:
                     self._displace_oldest(now)
                 pending.add(PendingConnection(accepted, address, now))
-        return self._accepted - before
+        if emptied == len(self._families):
+            flood.caught_up_at = self._clock()
+        flood.accepted += count
+        return count
 
     def _displace_oldest(self, now: float) -> None:
         oldest = next(iter(self._pending.ordinary or self._pending.all))
         if not self._drop_if_abandoned(oldest, now):
-            self._dropped_at.append(now)
+            self._flood.record_drop(oldest.address, now)
             self._drop(oldest, has_left=False)
 
     def _drop_oldest(self, now: float) -> int:
@@ -211,7 +220,7 @@ class Listener:
             if waited < PATIENCE_SECONDS_MIN:
                 break
             if not self._drop_if_abandoned(connection, now):
-                if not self._is_flooded or waited < WAIT_SECONDS_MAX:
+                if not self._flood.is_flooded or waited < WAIT_SECONDS_MAX:
                     break
                 self._drop(connection, has_left=False)
         return before - len(connections)
@@ -220,14 +229,14 @@ class Listener:
         if not has_peer_left(connection.socket, self._half_close_seconds):
             return False
         if connection.head:  # A TCP health check closes without sending anything.
-            self._dropped_at.append(now)
+            self._flood.record_drop(connection.address, now)
         self._drop(connection, has_left=True)
         return True
 
     def _drop(self, connection: PendingConnection, *, has_left: bool) -> None:
         self._pending.remove(connection)
         # A client that seems to have left may still be reading, so answer it if there is time.
-        should_answer = not (has_left and self._is_flooded)
+        should_answer = not (has_left and self._flood.is_flooded)
         if should_answer and (response := self._handler.rejection(connection.head)):
             send_farewell(connection.socket, response)
         connection.socket.close()
@@ -240,14 +249,14 @@ class Listener:
         served = 0
         if pending.urgent:
             served += self._serve(pending.urgent, BATCH, now)
-        allowance = self._handler.allowance(self._is_flooded)
+        allowance = self._handler.allowance(self._flood.is_flooded)
         if pending.light:
             served += self._serve(pending.light, max(1, allowance), now)
-        others = pending.ordinary if self._is_flooded else pending.all
+        others = pending.ordinary if self._flood.is_flooded else pending.all
         return served + self._serve(others, allowance, now)
 
     def _serve(self, queue: Queue, count: int, now: float) -> int:
-        newest_first = self._is_flooded and queue is self._pending.ordinary
+        newest_first = self._flood.is_flooded and queue is self._pending.ordinary
         served = 0
         for _ in range(count + BATCH):
             if served == count or not queue:

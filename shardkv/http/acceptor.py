@@ -22,8 +22,8 @@ from shardkv.http.server_state import ServerState
 
 log = logging.getLogger("shardkv.http.wire")
 
-CONNECTIONS_PER_TURN: Final = 4
-"""How many connections a node with spare capacity takes in one iteration of its event loop."""
+CONNECTIONS_PER_TURN: Final = 8
+"""Outside a flood, the most connections to take in one iteration of the event loop."""
 HANDSHAKES_QUEUED_MAX: Final = 4
 """Further TLS connections stay with the listener, which can still reorder them."""
 
@@ -59,17 +59,15 @@ class Acceptor:
 
     def allowance(self, is_flooded: bool) -> int:
         state, admission = self._state, self._admission()
-        is_busy = admission is not None and admission.is_busy
+        # Clients without keep-alive need their connections replaced, or the node would idle.
         vacated, state.vacated = state.vacated, 0
-        if is_flooded:
-            if admission is not None:
-                admission.record_flood()
-            # Clients without keep-alive need their connections replaced, or the node would idle.
-            count = vacated * 3 // 4 if is_busy else vacated + 1
-            if len(state.connections) >= state.connections_max:
-                count = min(count, 1)  # It may replace an idle connection.
-        else:
-            count = 1 if is_busy else CONNECTIONS_PER_TURN
+        count = vacated + 1
+        if is_flooded and admission is not None:
+            admission.record_flood()
+            if admission.is_busy:
+                count = vacated * 3 // 4
+        elif not is_flooded:
+            count = min(count, CONNECTIONS_PER_TURN)
         if self._tls is not None:
             count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
         return count

@@ -279,7 +279,7 @@ class HttpConnection(asyncio.Protocol):
         state.unauthenticated[self] = None
         self._is_spare = len(state.connections) > state.connections_max
         if self._is_spare:
-            state.on_full()
+            state.on_full(self.peer.address)
         if state.is_out_of_spares:
             self._refuse(_too_many_connections(state.connections_max))
             return

@@ -47,8 +47,8 @@ class ServerState:
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.refused: dict[str, int] = {}
         self.is_protected: Callable[[], bool] = lambda: False
-        self.on_full: Callable[[], None] = lambda: None
-        """Called for each connection beyond the limit."""
+        self.on_full: Callable[[str], None] = lambda address: None
+        """Called with the address of each connection beyond the limit."""
         self.vacated = 0
         """Connections that closed after their last response. The acceptor resets the count."""
 

@@ -1,0 +1,80 @@
+"""Detects a flood of connections, and decides how much of it the kernel should ignore.
+
+Accepting and closing a connection costs over a tenth as much as serving a request. At four times
+the capacity and with three tries, that alone would take the whole CPU. A listener that cannot keep
+up therefore *throttles* the addresses whose connections it drops. Time is passed in.
+"""
+
+from collections import Counter, deque
+from math import inf
+from typing import Final
+
+from labrpc.system.syn_filter import ADDRESSES_MAX
+
+FLOOD_DROPS: Final = 16
+FLOOD_SECONDS: Final = 1.0
+"""The port is flooded while `FLOOD_DROPS` connections were abandoned or displaced in this time."""
+ROUND_SECONDS: Final = 0.25
+"""The interval of adjustments. A listener is behind if it has not emptied its queue for as long."""
+FIRST_SHARE: Final = 1 / 32
+SHARE_MIN: Final = 1 / 128
+SURPLUS_PER_SECOND: Final = 50
+"""Throttling lets at least this many more connections pass than the server takes."""
+HEAVY_DROPS: Final = 8
+"""An address is throttled only after this many drops, so that a failed probe does not suffice."""
+
+
+class FloodState:
+    """The state of one listener.
+
+    Attributes:
+        share: The share of the attempts of `heavy_addresses` that should pass; 1 unless throttling.
+        accepted: Connections accepted in this round. The listener maintains it and the next two.
+        served: Connections given to the server in this round.
+        caught_up_at: When the listen queue was last empty.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.is_flooded = False
+        self.share = 1.0
+        self.accepted = self.served = 0
+        self.caught_up_at = self._round_started_at = now
+        self._dropped_at = deque([-inf] * FLOOD_DROPS, FLOOD_DROPS)
+        self._drops: Counter[str] = Counter()
+
+    def record_drop(self, address: str, now: float) -> None:
+        """Record a connection that was abandoned, or for which there was no space."""
+        if not self.is_flooded and now - self._dropped_at[-1] > FLOOD_SECONDS:
+            self._drops.clear()
+        elif len(self._drops) >= 4 * ADDRESSES_MAX:
+            self._drops = Counter(dict(self._drops.most_common(ADDRESSES_MAX)))
+        self._dropped_at.append(now)
+        if address:  # The address of a connection that has been reset may be unknown.
+            self._drops[address] += 1
+
+    def heavy_addresses(self) -> list[str]:
+        """Return the addresses to throttle."""
+        heaviest = self._drops.most_common(ADDRESSES_MAX if self.share < 1 else 0)
+        return [address for address, drops in heaviest if drops >= HEAVY_DROPS]
+
+    def is_behind(self, now: float) -> bool:
+        return now - self.caught_up_at > ROUND_SECONDS
+
+    def update(self, now: float) -> bool:
+        """Update the state, and return whether the throttling may have changed."""
+        seconds = now - self._round_started_at
+        if self.share == 1:
+            self.is_flooded = now - self._dropped_at[0] < FLOOD_SECONDS
+            if not (self.is_flooded and self.is_behind(now)):
+                return False
+            self.share = FIRST_SHARE
+        elif seconds < ROUND_SECONDS:
+            return False
+        else:
+            wanted = 2 * self.served + SURPLUS_PER_SECOND * seconds
+            factor_max = 1 if self.is_behind(now) else 4
+            factor = min(max(wanted / max(self.accepted, 1), 0.5), factor_max)
+            self.share = min(max(self.share * factor, SHARE_MIN), 1.0)
+        self._round_started_at = now
+        self.accepted = self.served = 0
+        return True
