@@ -10,6 +10,7 @@ from typing import Any, Final
 from shardkv.http import limits
 from shardkv.http.openapi import STATUS_DESCRIPTIONS, build_document
 from shardkv.http.routes import ROUTES
+from shardkv.node.open_files import HTTP_PENDING_MAX
 
 PAGE: Final = Path(__file__).with_name("http.md")
 
@@ -99,6 +100,8 @@ def _limits() -> list[str]:
         "Idle connection": f"Closed after {limits.KEEP_ALIVE_SECONDS} s, or after "
         f"{limits.EVICTABLE_AFTER_SECONDS} s if a new connection needs its slot",
         "Connections per node": f"{limits.CONNECTIONS_MAX}, or fewer with a low open file limit",
+        "New connections that wait during overload": f"{HTTP_PENDING_MAX}, or fewer with a low "
+        "open file limit",
         "Total size of bodies being read concurrently": f"{limits.BODIES_BYTES_MAX} bytes",
         "Clients of `/events`": f"{limits.STREAMS_MAX}",
         "Key watches and long polls (`wait`)": f"{limits.STREAMS_MAX}",

@@ -1,8 +1,9 @@
 """A node's HTTP API: key/value access, cluster status, operator actions and metrics.
 
-- Request path: `server.py` parses a request and enforces the connection limits, and `message.py`
-  defines the types that it passes on. `app.py` validates and routes the request, maps errors to
-  responses and records metrics. `routes.py` lists every route and its handler.
+- Request path: `server.py` opens the port, and `acceptor.py` takes its new connections.
+  `connection.py` parses a request, and `message.py` defines the types that it passes on. `app.py`
+  validates and routes the request, maps errors to responses and records metrics. `admission.py`
+  makes it wait during overload. `routes.py` lists every route and its handler.
 - Handlers: `keys.py`, `ttl_keys.py`, `transactions.py`, `listing.py`, `key_watches.py` and
   `files.py` call the store. `status.py`, `cluster_events.py`, `load_history.py` and `metrics.py`
   report on the node and its cluster. `actions.py` reconfigures the cluster, and `page.py` serves

@@ -61,11 +61,12 @@ STATUS_DESCRIPTIONS: Final[Mapping[int, str]] = {
     417: "`Expect` has a value other than `100-continue`.",
     421: "The request was addressed to a host name that does not belong to this node.",
     428: "The action requires the `Shardkv-Confirm` header.",
-    429: "Too many requests are in flight. The request had no effect; retry after `Retry-After`.",
+    429: "The node is overloaded, or too many requests are in flight. This attempt had no effect, "
+    "though an earlier one may have been applied; retry after `Retry-After`.",
     431: "The headers are too many or too long. The request had no effect.",
     500: "An internal error occurred; see the node's log. A write **may have been applied**.",
     501: "The request uses an unknown method or an unknown transfer coding, and had no effect.",
-    503: "The cluster could not serve the request in time. The request had no effect; retry "
+    503: "The cluster could not serve the request in time. This attempt had no effect; retry "
     "after `Retry-After`.",
     504: "The request timed out and its outcome is unknown: **it may have been applied**, or may "
     "be applied later.",

@@ -13,6 +13,7 @@ import uvloop
 from labrpc.grpc.direct import tls_port
 from labrpc.grpc.direct.tls_port import TlsPort
 from tests.support.certs import Authority
+from tests.support.platforms import needs_linux
 from tests.support.steady_loop import SteadyLoop
 
 
@@ -200,3 +201,37 @@ def test_one_handshake_starts_per_loop_iteration(
 
     with runner:
         runner.run(main())
+
+
+def client_hello(context: ssl.SSLContext) -> bytes:
+    output = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
+    return output.read()
+
+
+@needs_linux("TCP_INFO")
+@pytest.mark.slow
+def test_a_client_that_has_left_gets_no_handshake(runner, tmp_path):
+    async def main():
+        port, number, context = await listening(tmp_path, 4)
+        with socket.create_connection(("127.0.0.1", number)) as client:
+            client.sendall(client_hello(context))
+            client.shutdown(socket.SHUT_WR)
+            client.setblocking(False)
+            with pytest.raises(ConnectionResetError):
+                await asyncio.get_running_loop().sock_recv(client, 1)
+        port.close()
+
+    with runner:
+        runner.run(main())
+
+
+def test_the_class_of_a_hello_depends_on_the_program_and_not_on_the_connection():
+    plain, with_alpn = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
+    with_alpn.set_alpn_protocols(["http/1.1"])
+    first, second, other = (
+        tls_port.class_of_hello(client_hello(context)) for context in (plain, plain, with_alpn)
+    )
+
+    assert first == second != other
