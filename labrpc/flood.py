@@ -15,7 +15,9 @@ FLOOD_DROPS: Final = 16
 FLOOD_SECONDS: Final = 1.0
 """The port is flooded while `FLOOD_DROPS` connections were abandoned or displaced in this time."""
 ROUND_SECONDS: Final = 0.25
-"""The interval of adjustments. A listener is behind if it has not emptied its queue for as long."""
+"""The interval at which throttling is adjusted."""
+BEHIND_SECONDS: Final = 0.1
+"""A listener is behind if it has failed to empty its listen queue for this long."""
 FIRST_SHARE: Final = 1 / 32
 SHARE_MIN: Final = 1 / 128
 SURPLUS_PER_SECOND: Final = 50
@@ -29,16 +31,17 @@ class FloodState:
 
     Attributes:
         share: The share of the attempts of `heavy_addresses` that should pass; 1 unless throttling.
-        accepted: Connections accepted in this round. The listener maintains it and the next two.
+        accepted: Connections accepted in this round. The listener maintains it and `served`.
         served: Connections given to the server in this round.
-        caught_up_at: When the listen queue was last empty.
+        is_behind: Whether the listener fails to keep up with the new connections.
     """
 
     def __init__(self, now: float) -> None:
-        self.is_flooded = False
+        self.is_flooded = self.is_behind = False
         self.share = 1.0
         self.accepted = self.served = 0
-        self.caught_up_at = self._round_started_at = now
+        self._backlog_since = inf
+        self._round_started_at = now
         self._dropped_at = deque([-inf] * FLOOD_DROPS, FLOOD_DROPS)
         self._drops: Counter[str] = Counter()
 
@@ -57,22 +60,24 @@ class FloodState:
         heaviest = self._drops.most_common(ADDRESSES_MAX if self.share < 1 else 0)
         return [address for address, drops in heaviest if drops >= HEAVY_DROPS]
 
-    def is_behind(self, now: float) -> bool:
-        return now - self.caught_up_at > ROUND_SECONDS
+    def record_backlog(self, has_backlog: bool, now: float) -> None:
+        """Record whether the listener has just left connections in its listen queue."""
+        self._backlog_since = min(self._backlog_since, now) if has_backlog else inf
+        self.is_behind = now - self._backlog_since >= BEHIND_SECONDS
 
     def update(self, now: float) -> bool:
         """Update the state, and return whether the throttling may have changed."""
         seconds = now - self._round_started_at
         if self.share == 1:
             self.is_flooded = now - self._dropped_at[0] < FLOOD_SECONDS
-            if not (self.is_flooded and self.is_behind(now)):
+            if not (self.is_flooded and self.is_behind):
                 return False
             self.share = FIRST_SHARE
         elif seconds < ROUND_SECONDS:
             return False
         else:
             wanted = 2 * self.served + SURPLUS_PER_SECOND * seconds
-            factor_max = 1 if self.is_behind(now) else 4
+            factor_max = 1 if self.is_behind else 4
             factor = min(max(wanted / max(self.accepted, 1), 0.5), factor_max)
             self.share = min(max(self.share * factor, SHARE_MIN), 1.0)
         self._round_started_at = now

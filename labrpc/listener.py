@@ -35,6 +35,9 @@ log = logging.getLogger(__name__)
 
 PATIENCE_SECONDS_MIN: Final = 0.05
 """A connection is not expected to be abandoned sooner than this."""
+FRESH_SECONDS: Final = 0.1
+PATIENT_SECONDS: Final = 1.2
+"""A flooded port serves no connection between these ages, since its client is about to leave."""
 WAIT_SECONDS_MAX: Final = 2.0
 """A flooded port rejects a connection after this long."""
 TIME_SHARE: Final = 0.25
@@ -54,7 +57,10 @@ class ConnectionHandler(Protocol):
         """Return the class of a connection, given its first bytes (`PendingConnections`)."""
 
     def allowance(self, is_flooded: bool) -> int:
-        """Return how many ordinary connections to serve in this iteration of the event loop."""
+        """Return how many ordinary connections to serve now.
+
+        It is called once per iteration of the event loop, or every `POLL_SECONDS` during a flood.
+        """
 
     def serve(self, connection: socket.socket, waited: float) -> None:
         """Take over a connection whose first bytes have waited for this many seconds."""
@@ -70,7 +76,8 @@ class Listener:
     """Accepts connections on all addresses of a host.
 
     Args:
-        pending_max: The most sockets to hold. Further connections wait in the listen queue.
+        pending_max: The most sockets to hold. If this is less than the listen queue holds, the
+            rest of a burst waits there. Otherwise, exceeding it is a flood too.
         half_close_seconds: See `has_peer_left`.
         clock: Returns monotonic time. Unlike uvloop's clock, it must advance during a callback.
     """
@@ -129,8 +136,6 @@ class Listener:
 
     def _take_turn(self) -> None:
         now = self._clock()
-        if self._next_turn is None:
-            self._flood.caught_up_at = now
         served = 0
         try:
             if self._flood.update(now):
@@ -163,7 +168,9 @@ class Listener:
         if self._next_turn is None:
             for listening in self.sockets:
                 self._loop.remove_reader(listening.fileno())
-        self._next_turn = self._loop.call_later(0 if served else POLL_SECONDS, self._take_turn)
+        # A flood is cheaper to handle in batches.
+        delay = 0 if served and not self._flood.is_flooded else POLL_SECONDS
+        self._next_turn = self._loop.call_later(delay, self._take_turn)
 
     def _apply_throttling(self) -> None:
         share, addresses = self._flood.share, self._flood.heavy_addresses()
@@ -178,10 +185,11 @@ class Listener:
         """Accept a batch of connections from each socket, and return their number."""
         pending, flood = self._pending, self._flood
         count = emptied = 0
+        may_displace = flood.is_flooded or self._pending_max >= self._backlog
         for listening, family in self._families.items():
             for _ in range(BATCH):
                 is_full = len(pending.all) >= self._pending_max
-                if now < self._accept_after or (is_full and not self._flood.is_flooded):
+                if now < self._accept_after or (is_full and not may_displace):
                     break
                 try:
                     accepted, address = accept(listening, family)
@@ -200,8 +208,7 @@ class Listener:
                 if is_full:
                     self._displace_oldest(now)
                 pending.add(PendingConnection(accepted, address, now))
-        if emptied == len(self._families):
-            flood.caught_up_at = self._clock()
+        flood.record_backlog(emptied < len(self._families), now)
         flood.accepted += count
         return count
 
@@ -262,6 +269,10 @@ class Listener:
             if served == count or not queue:
                 break
             connection = next(reversed(queue) if newest_first else iter(queue))
+            if newest_first and now - connection.arrived_at > FRESH_SECONDS:
+                connection = next(iter(queue))
+                if now - connection.arrived_at < PATIENT_SECONDS:
+                    break
             if not self._drop_if_abandoned(connection, now):
                 self._pending.remove(connection)
                 waited = now - connection.arrived_at if connection.head else 0.0

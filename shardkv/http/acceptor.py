@@ -24,6 +24,8 @@ log = logging.getLogger("shardkv.http.wire")
 
 CONNECTIONS_PER_TURN: Final = 8
 """Outside a flood, the most connections to take in one iteration of the event loop."""
+GROWTH_PER_TURN: Final = 4
+"""During a flood, how many connections a node with spare capacity adds at a time."""
 HANDSHAKES_QUEUED_MAX: Final = 4
 """Further TLS connections stay with the listener, which can still reorder them."""
 
@@ -61,13 +63,14 @@ class Acceptor:
         state, admission = self._state, self._admission()
         # Clients without keep-alive need their connections replaced, or the node would idle.
         vacated, state.vacated = state.vacated, 0
-        count = vacated + 1
+        if not is_flooded:
+            count = min(vacated + 1, CONNECTIONS_PER_TURN)
+        elif admission is not None and admission.is_busy:
+            count = vacated * 3 // 4
+        else:
+            count = vacated + GROWTH_PER_TURN
         if is_flooded and admission is not None:
             admission.record_flood()
-            if admission.is_busy:
-                count = vacated * 3 // 4
-        elif not is_flooded:
-            count = min(count, CONNECTIONS_PER_TURN)
         if self._tls is not None:
             count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
         return count

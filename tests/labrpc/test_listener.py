@@ -101,6 +101,15 @@ def test_a_burst_of_patient_clients_is_served_in_order(port):
     assert not port.dropped
 
 
+def test_more_patient_clients_than_a_listen_queue_holds_do_not_block_a_probe(port):
+    port.listener._backlog = PENDING_MAX
+    port.connect_many(2 * PENDING_MAX)
+    port.connect(b"probe")
+    port.run()
+
+    assert list(port.served) == [b"probe"]
+
+
 def test_an_abandoned_connection_is_dropped_but_a_half_closed_one_is_served(port):
     port.connect(b"half-closed").shutdown(socket.SHUT_WR)
     port.abandon(1)
@@ -128,6 +137,8 @@ def test_a_flooded_port_serves_the_newest_and_rejects_the_oldest_until_the_flood
     assert (oldest.recv(100), oldest.recv(100)) == (b"busy", b"")
 
     port.capacity = 2
+    port.run(0.3)
+    assert len(port.served) == 1, "the other clients are about to give up"
     port.run(FLOOD_SECONDS)
     assert list(port.served) == [b"%d" % PENDING_MAX, b"1"]
 
@@ -163,7 +174,7 @@ def test_a_listener_that_falls_behind_throttles_the_flood_and_later_stops(port, 
     port.connect_many(120)
     port.run()
     assert port.dropped.count(False) <= listener.BATCH, "the rest of the time is for requests"
-    port.run()
+    port.run(0.2)
     assert filters[0] == (["127.0.0.1"], FIRST_SHARE)
 
     port.seconds_per_drop, port.capacity = 0, 120
@@ -201,11 +212,14 @@ def test_throttling_settles_at_a_small_surplus_and_spares_other_addresses():
     flood = FloodState(0.0)
     for address in ["192.0.2.1"] * FLOOD_DROPS + ["192.0.2.2"]:
         flood.record_drop(address, 1.0)
+    flood.record_backlog(True, 0.5)
+    assert not flood.update(1.0), "a pause of the event loop is not a reason to throttle"
+    flood.record_backlog(True, 1.0)
     for step in range(20):
         now = 1.0 + step * ROUND_SECONDS
         flood.accepted = round(4000 * ROUND_SECONDS * flood.share)
         assert flood.update(now)
-        flood.caught_up_at = now
+        flood.record_backlog(False, now)
 
     assert 40 < 4000 * flood.share < 60
     assert flood.is_flooded

@@ -198,7 +198,7 @@ def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements(
         state, metrics = ServerState(loop, loop.time), RequestMetrics(loop.time)
         admission = HttpAdmission(metrics)
         acceptor = Acceptor(None, state, None, lambda: admission, URGENT_PATHS)
-        assert acceptor.allowance(is_flooded=True) == 1
+        assert acceptor.allowance(is_flooded=True) > 0
         assert metrics.admission.is_shedding
 
         admission.source_of_waiting(get_request(), "")
