@@ -16,9 +16,12 @@ from typing import Final
 
 from shardkv.limits import REPORTED_DELAY_SECONDS
 
-WINDOW_MIN: Final = 8
+WINDOW_MIN: Final = 1
 WINDOW_MAX: Final = 8192
 """Bounds of the window, in the cost units of admission control. A larger window is lifted."""
+EFFICIENT_COST: Final = 8
+"""Smaller frames waste the node's time, so only rejections shrink the window below this."""
+SMALL_WINDOW_STEP: Final = 0.1
 RETRY_TOKENS: Final = 8.0
 TOKENS_PER_SUCCESS: Final = 0.5
 
@@ -27,7 +30,7 @@ class Throttle:
     """The sending limits of one link.
 
     Attributes:
-        window: A frame may be sent while less than this cost is in flight.
+        window: A frame may be sent if one more operation fits within this cost.
         is_active: Whether there is a window.
         in_flight: The cost of the frames in flight. The link maintains it.
     """
@@ -47,12 +50,12 @@ class Throttle:
     @property
     def has_capacity(self) -> bool:
         """Whether another frame may join those in flight."""
-        return self.in_flight < self.window and (self._tokens > 0 or not self.in_flight)
+        return self.in_flight + 1 <= self.window and (self._tokens > 0 or not self.in_flight)
 
     @property
     def frame_cost_max(self) -> float:
         """The cost at which a frame is closed. Several frames keep the pipeline full."""
-        return max(self.window / 3, WINDOW_MIN)
+        return max(self.window / 3, min(self.window, EFFICIENT_COST))
 
     def on_success(self, load: int, latency: float, delay: float) -> None:
         """Record a frame that the node admitted.
@@ -72,7 +75,8 @@ class Throttle:
         latency = max(latency, delay)
         wanted = load * (latency - delay + REPORTED_DELAY_SECONDS) / latency
         if delay > REPORTED_DELAY_SECONDS:
-            self._set_window(min(self.window, wanted))
+            floor = min(self.window + SMALL_WINDOW_STEP, EFFICIENT_COST)
+            self._set_window(max(min(self.window, wanted), floor))
         else:
             self._set_window(max(self.window, min(wanted, 1.5 * load)))
 

@@ -22,6 +22,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import Budget
 from shardkv.client.txn.coordinator import (
+    PREPARE_SECONDS,
     AllocatedId,
     AllocateId,
     Await,
@@ -100,7 +101,7 @@ class ControlOperations(Operations):
             pending.future.set_exception(Unavailable("the client was closed"))
             return
         self._track(pending)
-        seconds = pending.timeout = min(seconds, TIMEOUT_SECONDS_MAX)
+        seconds = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
 
@@ -377,6 +378,7 @@ class _Run:
         "_runner",
         "_step",
         "_steps",
+        "_timeout",
         "_turn",
         "_unanswered",
     )
@@ -402,6 +404,7 @@ class _Run:
         self._id_pending: TransactionIdPending | None = None
         self._commit: CommitPending | None = None
         self._keepalive: KeepAliveTimer | None = None
+        self._timeout = coordinator.deadline - runner.loop.time()
         self._awaits_commit = False  # Whether the current step waits for the commit.
         self._turn: Sequence[bytes] = ()
         self._finished: asyncio.Future[None] | None = None
@@ -491,6 +494,8 @@ class _Run:
             PreparePending(loop.create_future(), transaction, floor, part, session, are_pieces)
             for part in parts
         ]
+        for prepare in prepares:  # Earlier steps may have used up most of the caller's time.
+            prepare.timeout = max(seconds, min(self._timeout, PREPARE_SECONDS))
         return self._send_all(prepares, seconds)
 
     def _keep_alive(self, step: KeepAlive) -> None:
