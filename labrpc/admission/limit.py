@@ -22,7 +22,10 @@ TARGET_SECONDS: Final = 0.1
 """The acceptable queueing delay of admitted work."""
 ROUND_SECONDS: Final = 0.1
 """The least time over which throughput and latency are averaged."""
-COST_MIN: Final = 16
+COST_MIN: Final = 64
+"""Less work would make batches so small that their fixed cost takes most of the server's time."""
+LIGHT_COST: Final = 16
+"""Up to this much running work, latency is not caused by the load."""
 COST_MAX: Final = 8192
 BASELINE_FACTOR: Final = 2
 """Under any load, a request may wait for the fsync or round trip before its own."""
@@ -89,7 +92,7 @@ class ConcurrencyLimit:
         self._total_seconds += cost * (now - started_at)
         if is_late:
             self._finished_late += cost
-        if running >= COST_MIN or cost > COST_MIN:
+        if running >= LIGHT_COST or cost > LIGHT_COST:
             self._is_light = False
         if now - self._round_started_at >= ROUND_SECONDS:
             self._end_round(now)

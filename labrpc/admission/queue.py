@@ -23,13 +23,15 @@ from itertools import count
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import COST_MIN, TARGET_SECONDS, ConcurrencyLimit
+from labrpc.admission.limit import LIGHT_COST, TARGET_SECONDS, ConcurrencyLimit
 from labrpc.calls import BULK, CONTROL, Caller
 
 BULK_CHARGE: Final = 4
 """Bulk work is charged this multiple of its cost."""
 LATENCY_MARGIN: Final = 1.25
 """During overload, a request starts only if this multiple of the recent latency remains."""
+MARGIN_SHARE_MAX: Final = 0.75
+"""The margin leaves some of a request's time for waiting, so that fairness still applies."""
 PRESSURE_SECONDS: Final = 1.0
 """For how long a rejection or a cancellation shows that not all requests can be served."""
 STUCK_FACTOR: Final = 4
@@ -141,7 +143,7 @@ class AdmissionQueue:
     def try_admit(self, cost: int, caller: Caller) -> Ticket | None:
         """Return a ticket if the request may start now."""
         now = self._loop.time()
-        if self._running_cost > COST_MIN and not self.limit.is_engaged:
+        if self._running_cost > LIGHT_COST and not self.limit.is_engaged:
             oldest = next(iter(self._running))
             self.limit.check_onset(now - oldest.started_at, self._running_cost, now)
         must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
@@ -221,7 +223,8 @@ class AdmissionQueue:
     def _latest_start(self, waiter: _Waiter, now: float) -> float:
         """Return when a request must start. The margin is a guess, so a mere burst has none."""
         if now - self.shed_at < PRESSURE_SECONDS:
-            return waiter.deadline - LATENCY_MARGIN * self.limit.latency
+            margin_max = MARGIN_SHARE_MAX * (waiter.deadline - waiter.arrived_at)
+            return waiter.deadline - min(LATENCY_MARGIN * self.limit.latency, margin_max)
         return waiter.deadline
 
     def _dispatch(self, now: float) -> None:

@@ -203,7 +203,7 @@ class Server:
         return cost
 
 
-@pytest.mark.parametrize("rate", [500, 5_000, 30_000])
+@pytest.mark.parametrize("rate", [2_000, 5_000, 30_000])
 @pytest.mark.parametrize(("is_lagging", "timeout"), [(True, inf), (False, 0.2)])
 def test_the_limit_follows_the_capacity_and_is_lifted_afterward(rate, is_lagging, timeout):
     server = Server(is_lagging=is_lagging)
