@@ -17,13 +17,9 @@ class AdmissionControl:
         self._lag = LoopLag()
         self._queues: list[AdmissionQueue] = []
 
-    def new_queue(
-        self, *, wait_seconds_max: float = inf, queued_cost_max: float = inf
-    ) -> AdmissionQueue:
+    def new_queue(self, *, wait_seconds_max: float = inf) -> AdmissionQueue:
         """Create a queue on the running event loop. `AdmissionQueue` describes the arguments."""
-        queue = AdmissionQueue(
-            self._lag.is_lagging, wait_seconds_max=wait_seconds_max, queued_cost_max=queued_cost_max
-        )
+        queue = AdmissionQueue(self._lag.is_lagging, wait_seconds_max=wait_seconds_max)
         self._queues.append(queue)
         return queue
 

@@ -18,8 +18,10 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-TARGET_SECONDS: Final = 0.1
+TARGET_SECONDS: Final = 0.15
 """The acceptable queueing delay of admitted work."""
+ONSET_SECONDS: Final = 0.1
+"""The queueing delay at which a lagging loop stops admitting everything."""
 ROUND_SECONDS: Final = 0.1
 """The least time over which throughput and latency are averaged."""
 COST_MIN: Final = 64
@@ -104,9 +106,9 @@ class ConcurrencyLimit:
             oldest_age: For how long the oldest running request has run.
         """
         # Asking early starts the measurement, so that it is ready when it is needed.
-        if oldest_age < TARGET_SECONDS / 4 or not self._is_lagging():
+        if oldest_age < ONSET_SECONDS / 4 or not self._is_lagging():
             return
-        if oldest_age > self.acceptable_latency:
+        if self.queueing_delay(oldest_age) > ONSET_SECONDS:
             self._engage(max(running / 2, COST_MIN), now)
 
     def _engage(self, cost: float, now: float) -> None:

@@ -87,9 +87,9 @@ class AdmissionQueue:
         ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
 
     Args:
-        wait_seconds_max: A request is rejected after this long. Set it, and `queued_cost_max`, only
-            for callers that retry by themselves, so that the backlog stays with them.
-        queued_cost_max: Beyond this, only sources without a waiting request may add one.
+        wait_seconds_max: A request is rejected after this long, or at once if the queue holds that
+            much work and its source already has a request there. Set this only for callers that
+            retry by themselves, so that the backlog stays with them.
 
     Attributes:
         queued: The number of waiting requests.
@@ -101,13 +101,11 @@ class AdmissionQueue:
         is_lagging: Callable[[], bool],
         *,
         wait_seconds_max: float = inf,
-        queued_cost_max: float = inf,
     ) -> None:
         self.limit = ConcurrencyLimit(is_lagging)
         self.queued = 0
         self.shed_at = -inf
         self._wait_seconds_max = wait_seconds_max
-        self._queued_cost_max = queued_cost_max
         self._loop = asyncio.get_running_loop()
         self._running: dict[Ticket, None] = {}  # Oldest first.
         self._running_cost = 0
@@ -162,7 +160,8 @@ class AdmissionQueue:
         self.limit.reached_at = now
         flow = self._flow_of(caller)
         waiter = _Waiter(self._loop, flow, cost, caller.deadline)
-        is_full = self._queued_cost >= self._queued_cost_max and bool(flow.waiters)
+        drain_seconds = self._queued_cost / self.limit.cost * self.limit.acceptable_latency
+        is_full = drain_seconds >= self._wait_seconds_max and bool(flow.waiters)
         flow.waiters[waiter] = None
         self.queued += 1
         self._queued_cost += cost
@@ -198,8 +197,13 @@ class AdmissionQueue:
         self._dispatch(self._loop.time())
 
     def delay_of(self, ticket: Ticket) -> float:
-        """Return for how many seconds the load has delayed an admitted request so far."""
-        return ticket.waited + self.limit.queueing_delay(self._loop.time() - ticket.started_at)
+        """Return for how many seconds the load has delayed an admitted request so far.
+
+        Beyond the target, only the wait for admission counts. The limit already corrects the rest,
+        and callers that reacted to it too would leave the server with too little work.
+        """
+        delay = self.limit.queueing_delay(self._loop.time() - ticket.started_at)
+        return ticket.waited + min(delay, TARGET_SECONDS)
 
     # Scheduling
 

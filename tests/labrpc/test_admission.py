@@ -140,7 +140,7 @@ async def test_a_request_that_is_canceled_as_it_starts_returns_its_ticket():
 
 @in_virtual_time
 async def test_a_full_queue_still_accepts_another_source():
-    full = FullQueue(queued_cost_max=1)
+    full = FullQueue(wait_seconds_max=TARGET_SECONDS)
     await full.add("a1", "a2", "b1")
 
     assert await full.finish() == "a1 b1"
@@ -160,7 +160,7 @@ async def test_a_stuck_request_stops_blocking_the_others():
 @pytest.mark.parametrize("seed", range(5))
 @in_virtual_time
 async def test_random_requests_all_end_and_none_starts_after_its_deadline(seed):
-    rng, queue = Random(seed), AdmissionQueue(lambda: True, queued_cost_max=500)
+    rng, queue = Random(seed), AdmissionQueue(lambda: True, wait_seconds_max=1)
     outcomes = []
 
     async def request():

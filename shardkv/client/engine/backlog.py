@@ -6,7 +6,8 @@ out. Sending them in order would spend the group's whole capacity on replies tha
 Nothing is given up on a guess alone, because a burst may finish just in time. The rules apply only
 while the group replies and callers nevertheless give up:
 
-- After **timeouts**, an operation fails early if too little of its time remains.
+- After **timeouts**, an operation fails early if too little of its time remains, or will
+  remain when its turn comes.
 - After **cancellations**, as by `asyncio.timeout`, the deadlines are unknown, so the newest
   operations go first.
 """
@@ -24,6 +25,7 @@ LATENCY_MARGIN: Final = 2.5
 """An operation is sent only if this multiple of the recent latency remains."""
 WAIT_SHARE_MIN: Final = 0.15
 """An operation that has used less than this share of its timeout is always sent."""
+RATE_SECONDS: Final = 0.25
 SMOOTHING: Final = 0.25
 
 
@@ -32,8 +34,12 @@ class Backlog:
 
     def __init__(self) -> None:
         self.sheds_until = -inf
+        self.is_shedding = False  # As of the last reply. It spares the hot path the clock.
         self.newest_first_until = -inf
-        self._latency = 0.0
+        self.latency = 0.0
+        self._rate = inf  # Operations completed per second.
+        self._completed = 0
+        self._counting_since = -inf
         # Counted since the last reply.
         self._timeouts = 0
         self._cancellations = 0
@@ -47,27 +53,41 @@ class Backlog:
 
     def on_reply(self, batch: Sequence[Pending], latency: float, now: float) -> None:
         """Record a reply, before its results are delivered."""
-        self._latency += SMOOTHING * (latency - self._latency)
+        self.latency += SMOOTHING * (latency - self.latency)
         if batch[0].future.done():
             for pending in batch:
                 if pending.future.done():
                     self.on_abandoned(pending, now)
         if self._timeouts:
+            if now >= self.sheds_until:
+                self._rate, self._completed, self._counting_since = inf, 0, now
             self.sheds_until = now + EVIDENCE_SECONDS
+        self.is_shedding = now < self.sheds_until
+        if self.is_shedding:
+            self._measure_rate(len(batch), now)
         # Occasional cancellations are normal, and must not starve the oldest operations.
         if 2 * self._cancellations > len(batch):
             self.newest_first_until = now + EVIDENCE_SECONDS
         self._timeouts = self._cancellations = 0
 
-    def should_shed(self, pending: Pending, now: float) -> bool:
+    def _measure_rate(self, completed: int, now: float) -> None:
+        self._completed += completed
+        seconds = now - self._counting_since
+        if seconds >= RATE_SECONDS:
+            self._rate, self._completed, self._counting_since = self._completed / seconds, 0, now
+
+    def should_shed(self, pending: Pending, now: float, ahead: int = 0) -> bool:
         """Return whether to fail an operation instead of sending it, and count it if so.
 
         A write that may have been applied is never shed, because shedding is a definite failure.
+
+        Args:
+            ahead: The number of operations that will be sent first.
         """
-        if pending.priority != NORMAL or pending.maybe_applied:
+        if now >= self.sheds_until or pending.priority != NORMAL or pending.maybe_applied:
             return False
-        needed = min(LATENCY_MARGIN * self._latency, (1 - WAIT_SHARE_MIN) * pending.timeout)
-        if pending.deadline - now >= needed:
+        needed = min(LATENCY_MARGIN * self.latency, (1 - WAIT_SHARE_MIN) * pending.timeout)
+        if pending.deadline - now - ahead / self._rate >= needed:
             return False
         self._timeouts += 1
         return True

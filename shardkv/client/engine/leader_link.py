@@ -99,6 +99,7 @@ QUICK_RETRY_SECONDS: Final = 0.025
 A group replaces a dead leader process within that time (`raft/core/failover.py`), so exponential
 backoff from the start would cause most of the outage.
 """
+SHED_DELAY_SECONDS: Final = 0.005
 _ANSWERED: Final = Status.ANSWERED  # Enum lookups are slow.
 _BUSY: Final = FailureReason.BUSY
 _REDIRECTS_MAX: Final = 3
@@ -157,6 +158,8 @@ class LeaderLink(Link[Pending]):
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
         self._throttle = Throttle()
         self._urgent_frames = 0
+        self._frame_operations = FRAME_OPERATIONS  # The limit on the latest frame.
+        self._shed: list[Pending] = []  # Operations that are about to fail.
         self._replied_at = -inf
         self._last_latency = 0.0
         self._steady_latency = 0.0  # The lower latency of the last two replies.
@@ -188,6 +191,26 @@ class LeaderLink(Link[Pending]):
             self._schedule_flush()
         else:
             Link.enqueue(self, pending)
+
+    def try_shed(self, pending: Pending) -> bool:
+        """Fail a new operation if the backlog is too long for it, and return whether so.
+
+        It then needs no sequence number, and therefore no further session. The failure is slightly
+        delayed, so that a caller that retries at once does not spin.
+        """
+        # A full frame can always form. Otherwise, a low rate would keep itself low.
+        ahead = len(self._queue) - self._frame_operations
+        if ahead <= 0 or not self.backlog.should_shed(pending, self._loop.time(), ahead):
+            return False
+        if not self._shed:
+            self._loop.call_later(SHED_DELAY_SECONDS, self._fail_shed)
+        self._shed.append(pending)
+        return True
+
+    def _fail_shed(self) -> None:
+        shed, self._shed = self._shed, []
+        for pending in shed:
+            self._callbacks.on_error(pending, self.shed_error())
 
     def _has_backlog(self) -> bool:
         return self._throttle.is_active or len(self._queue) >= FRAME_OPERATIONS
@@ -267,7 +290,7 @@ class LeaderLink(Link[Pending]):
         if throttle.is_active:
             if not self._is_due(throttle.paused_until - self._last_sent):
                 return False
-            if len(self._queue) >= throttle.frame_cost_max:
+            if len(self._queue) >= self._frame_operations:
                 return True
         return self._frames == 0 or large_replies or self._can_pipeline()
 
@@ -276,6 +299,7 @@ class LeaderLink(Link[Pending]):
         if self._throttle.is_active:
             cost_each = 1 + self._queue[0].size / BYTES_PER_COST
             count = max(1, min(count, round(self._throttle.frame_cost_max / cost_each)))
+        self._frame_operations = count
         self._prepare_backlog(count)
         return self._dequeue(self._queue, count)
 
@@ -447,7 +471,8 @@ class LeaderLink(Link[Pending]):
         was_active = throttle.is_active
         delay = reply.delay_ms / 1000
         if reply.status is _ANSWERED and _BUSY not in reply.results:
-            throttle.on_success(attempt.load, attempt.seconds, delay)
+            steps = self._steps if self.backlog.is_shedding else 1
+            throttle.on_success(attempt.load, attempt.seconds, delay, steps)
         elif reply.status in (_ANSWERED, Status.BUSY):
             pause = (delay or RETRY_SECONDS) * self._rng.uniform(1, 2)
             throttle.on_rejection(attempt.load, now + pause)

@@ -44,6 +44,8 @@ QUEUED_MIN: Final = 1_024
 """Finished operations are purged from the queue only when it is longer than this."""
 FAILURE_MEMORY_SECONDS: Final = 10.0
 """How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
+SHEDDING_LATE_SECONDS_MAX: Final = 0.04
+"""Replaces `LATE_SECONDS_MAX` during overload, so that batching causes no operation to be shed."""
 LATE_REPLY_SECONDS_MAX: Final = 30.0
 """How long after a frame was sent its reply is still accepted."""
 
@@ -93,6 +95,7 @@ class Link(Generic[P]):
         self._any_responded = False  # Whether any member has responded since the last failed round.
         self._queue: deque[P] = deque()
         self._urgent: deque[P] = deque()  # Operations that overtake a backlog in `_queue`.
+        self._steps = 1  # The round trips that a caller needs, of which a frame is the first.
         self.backlog = Backlog()
         self._queued_max = QUEUED_MIN  # Queue length at which finished operations are purged.
         self._flushing = False
@@ -182,7 +185,7 @@ class Link(Generic[P]):
             pending = self._queue.pop() if takes_newest else self._queue.popleft()
             if pending.future.done():
                 backlog.on_abandoned(pending, now)
-            elif may_shed and backlog.should_shed(pending, now):
+            elif backlog.should_shed(pending, now):
                 self._callbacks.on_error(pending, self.shed_error())
             else:
                 chosen.append(pending)
@@ -207,6 +210,8 @@ class Link(Generic[P]):
         now = self._loop.time()
         if first < now + TICK_SECONDS:  # Callers wait until the end of their tick (`Deadlines`).
             first = (int(first / TICK_SECONDS) + 1) * TICK_SECONDS
+        elif self.backlog.is_shedding:
+            first = now + (first - now) / self._steps
         late_until = min(last + TICK_SECONDS, now + LATE_REPLY_SECONDS_MAX)
         return annotate(method, priority, first, late_until, on_late_reply)
 
@@ -216,7 +221,8 @@ class Link(Generic[P]):
         return len(self._queue) >= many or self._is_due(self._late_seconds)
 
     def _record_latency(self, seconds: float) -> None:
-        self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), LATE_SECONDS_MAX)
+        longest = SHEDDING_LATE_SECONDS_MAX if self.backlog.is_shedding else LATE_SECONDS_MAX
+        self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), longest)
 
     def _is_due(self, seconds: float) -> bool:
         """Return whether `seconds` have passed since the last frame. If not, schedule a check."""

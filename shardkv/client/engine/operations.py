@@ -68,6 +68,7 @@ from shardkv.errors import (
     NotOneShard,
     OutcomeUnknown,
     PermissionDenied,
+    RequestShed,
     SequenceReused,
     ShardKVError,
     Unavailable,
@@ -289,6 +290,11 @@ class Operations:
         except asyncio.CancelledError:
             self._release(pending)  # An abandoned write counts as acknowledged.
             raise
+        except RequestShed as shed:
+            what = shed.with_traceback(None).what
+        # The future's own error would form a reference cycle with the callers' stack frames. During
+        # overload, that would leave thousands of values a second to the garbage collector.
+        raise RequestShed(what)
 
     def submit(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
         """Start an operation and return its future.
@@ -343,15 +349,19 @@ class Operations:
             except NotOneShard as error:
                 self._fail(pending, error)
                 return
+        gid = self._redirects.target_group(view.config, pending.shard)
+        if gid != NO_GROUP and isinstance(pending, ReadPending):
+            (self._replica_links.get(gid) or self._new_replica_link(gid)).enqueue(pending)
+            return
+        link = None if gid == NO_GROUP else self._links.get(gid) or self._new_link(gid)
+        if link is not None and link.backlog.is_shedding and link.try_shed(pending):
+            return
         if pending.op is not None and pending.session is None and not self._assign_seq(pending):
             return
-        gid = self._redirects.target_group(view.config, pending.shard)
-        if gid == NO_GROUP:
+        if link is None:
             self._park(pending)
-        elif isinstance(pending, ReadPending):
-            (self._replica_links.get(gid) or self._new_replica_link(gid)).enqueue(pending)
         else:
-            (self._links.get(gid) or self._new_link(gid)).enqueue(pending)
+            link.enqueue(pending)
 
     def _sessions_in(self, shard: ShardId) -> "ShardSessions[Operations]":
         """Return the sessions that this engine uses in a shard.

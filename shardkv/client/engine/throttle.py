@@ -21,6 +21,7 @@ WINDOW_MAX: Final = 8192
 """Bounds of the window, in the cost units of admission control. A larger window is lifted."""
 EFFICIENT_COST: Final = 8
 """Smaller frames waste the node's time, so only rejections shrink the window below this."""
+GROWTH: Final = 0.4
 SMALL_WINDOW_STEP: Final = 0.1
 RETRY_TOKENS: Final = 8.0
 TOKENS_PER_SUCCESS: Final = 0.5
@@ -57,28 +58,32 @@ class Throttle:
         """The cost at which a frame is closed. Several frames keep the pipeline full."""
         return max(self.window / 3, min(self.window, EFFICIENT_COST))
 
-    def on_success(self, load: int, latency: float, delay: float) -> None:
+    def on_success(self, load: int, latency: float, delay: float, steps: int = 1) -> None:
         """Record a frame that the node admitted.
 
         Args:
             load: The cost in flight when the frame was sent, including its own.
             delay: The part of `latency` that the node reported as queueing delay.
+            steps: The number of round trips that must share the acceptable delay.
         """
+        target = REPORTED_DELAY_SECONDS / steps
         if self._tokens < RETRY_TOKENS:
             self._tokens += TOKENS_PER_SUCCESS
-        if not self.is_active and delay <= REPORTED_DELAY_SECONDS:
+        if not self.is_active and delay <= target:
             return
         self.paused_until = -inf
         if not delay:
             self._set_window(2 * self.window)
             return
         latency = max(latency, delay)
-        wanted = load * (latency - delay + REPORTED_DELAY_SECONDS) / latency
-        if delay > REPORTED_DELAY_SECONDS:
-            floor = min(self.window + SMALL_WINDOW_STEP, EFFICIENT_COST)
+        wanted = load * (latency - delay + target) / latency
+        if delay > target:
+            floor = min(self.window + SMALL_WINDOW_STEP, EFFICIENT_COST / steps)
             self._set_window(max(min(self.window, wanted), floor))
         else:
-            self._set_window(max(self.window, min(wanted, 1.5 * load)))
+            # The work of later steps shows in the delay only later, so their window grows slowly.
+            grown = min(load + 1, self.window) * (1 + GROWTH / steps**2)
+            self._set_window(max(self.window, min(wanted, grown)))
 
     def on_rejection(self, load: int, retry_at: float) -> None:
         """Record a frame that the node rejected because of its load."""

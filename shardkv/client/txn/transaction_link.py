@@ -113,6 +113,7 @@ class ControlLink(TransactionLink):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self._steps = 2  # A `Prepare` is wasted unless there is time for the `Commit` too.
         self._deferred: list[Pending] = []  # `Finish` commands that wait for the next frame.
         self._background_frames = 0  # Frames in flight that contain only those.
         self._last_batch_size = 0  # Number of operations in the last frame.

@@ -55,7 +55,6 @@ FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
 WAIT_SECONDS_MAX: Final = 0.5
 """How long a frame waits for admission. After twice as long, its client would resend it."""
-QUEUED_COST_MAX: Final = 4096
 
 
 class StoreService:
@@ -78,14 +77,9 @@ class StoreService:
         self.throttle = TransferThrottle(self._client_operations, self.metrics.clock)
         self._tracing = services.tracing
         self._loop = asyncio.get_running_loop()
-        new_queue = partial(
-            self.metrics.admission.new_queue,
-            wait_seconds_max=WAIT_SECONDS_MAX,
-            queued_cost_max=QUEUED_COST_MAX,
-        )
         # Reads have their own queue, so that a slow disk does not delay them.
-        self.read_queue = new_queue()
-        self.write_queue = new_queue()
+        self.read_queue = self.metrics.admission.new_queue(wait_seconds_max=WAIT_SECONDS_MAX)
+        self.write_queue = self.metrics.admission.new_queue(wait_seconds_max=WAIT_SECONDS_MAX)
         transport.serve(KV, self.kv)
         for method in LEVELS:
             transport.serve(method, partial(self.kv, method=method))
