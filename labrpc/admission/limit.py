@@ -123,7 +123,9 @@ class ConcurrencyLimit:
         if self.is_engaged:
             self._adjust(now)
         elif self._is_light:
-            self._baseline = min(self.latency, previous_latency)  # One round may be a pause.
+            if self.latency <= LAGGING_BASELINE_SECONDS_MAX or not self._is_lagging():
+                # A single slow round may be a pause.
+                self._baseline = min(self.latency, previous_latency)
             self._was_slow = False
         else:
             self._engage_if_overloaded(now)

@@ -230,8 +230,10 @@ def test_latency_that_the_limit_cannot_reduce_becomes_the_baseline():
 
 
 def test_a_baseline_from_a_slow_period_is_not_kept_while_requests_are_late():
-    server = Server(is_lagging=True)
+    server = Server(is_lagging=False)
     server.serve(5, demand=1, rate=1000, fixed=1.0)
+    assert server.limit.acceptable_latency > 2
+    server.is_lagging = True
 
     assert server.serve(30, demand=4000, rate=1000, timeout=0.5) <= 500
 

@@ -9,6 +9,7 @@ Under overload, `throttle.py` limits what is in flight, and `backlog.py` chooses
 Control operations then get frames of their own, which neither of them delays.
 """
 
+import asyncio
 from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
@@ -158,6 +159,7 @@ class LeaderLink(Link[Pending]):
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
         self._throttle = Throttle()
         self._urgent_frames = 0
+        self._spare_frames = FRAMES_MAX  # How many the throttle allows now, but at least one.
         self._frame_operations = FRAME_OPERATIONS  # The limit on the latest frame.
         self._shed: list[Pending] = []  # Operations that are about to fail.
         self._replied_at = -inf
@@ -192,15 +194,15 @@ class LeaderLink(Link[Pending]):
         else:
             Link.enqueue(self, pending)
 
-    def try_shed(self, pending: Pending) -> bool:
+    def try_shed(self, pending: Pending, now: float) -> bool:
         """Fail a new operation if the backlog is too long for it, and return whether so.
 
         It then needs no sequence number, and therefore no further session. The failure is slightly
         delayed, so that a caller that retries at once does not spin.
         """
-        # A full frame can always form. Otherwise, a low rate would keep itself low.
-        ahead = len(self._queue) - self._frame_operations
-        if ahead <= 0 or not self.backlog.should_shed(pending, self._loop.time(), ahead):
+        # Every frame that may be sent can be filled. Otherwise, a low rate would keep itself low.
+        ahead = len(self._queue) - self._frame_operations * self._spare_frames
+        if ahead <= 0 or not self.backlog.should_shed(pending, now, ahead):
             return False
         if not self._shed:
             self._loop.call_later(SHED_DELAY_SECONDS, self._fail_shed)
@@ -209,8 +211,14 @@ class LeaderLink(Link[Pending]):
 
     def _fail_shed(self) -> None:
         shed, self._shed = self._shed, []
+        error = self.shed_error()
         for pending in shed:
-            self._callbacks.on_error(pending, self.shed_error())
+            if not pending.future.done():
+                pending.future.set_exception(error)
+
+    def close(self) -> list["asyncio.Task[None]"]:
+        self._fail_shed()
+        return super().close()
 
     def _has_backlog(self) -> bool:
         return self._throttle.is_active or len(self._queue) >= FRAME_OPERATIONS
@@ -239,14 +247,16 @@ class LeaderLink(Link[Pending]):
             self._schedule_flush()
             return
         self._gathered = self._gather_iterations = 0
+        self._spare_frames = self._throttle.spare_frames(FRAMES_MAX - self._frames)
         while self._queue and self._can_send():
             if batch := self._next_batch():
                 self._frames += 1
                 to = self._leaders.known.get(self.gid) or self._member_in_turn()
                 self._send(to, self._exchange(to, batch))
-                if self._queue and self._throttle.is_limiting:
-                    self._schedule_flush()  # The frame's cost is known once its task has started.
+                if self._spare_frames == 1:
+                    self._schedule_flush()  # The frames' cost is known once their tasks start.
                     return
+                self._spare_frames -= 1
 
     def _flush_urgent(self) -> None:
         """Send the control operations that overtake the backlog."""

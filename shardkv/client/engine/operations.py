@@ -190,6 +190,7 @@ class Operations:
         self._session_source: Operations | None = None  # The engine whose sessions this one uses.
         self._parked: dict[ShardId, _Parked] = {}
         self._redirects = Redirects()
+        self._is_shedding = False  # Whether a recent operation's link was shedding.
         self._closed = False
         self._closing_tasks: list[asyncio.Task[None]] = []  # Still running after `stop`.
 
@@ -314,10 +315,26 @@ class Operations:
         if not self._budget.has_capacity(pending.size) and pending.priority == NORMAL:
             raise self._budget.overloaded_error()
         pending.timeout = seconds
-        self._track(pending)
-        self._deadlines.add(pending, self._loop.time() + seconds)
-        self._route(pending)
+        now = self._loop.time()
+        if not (self._is_shedding and self._try_shed(pending, now, seconds)):
+            self._track(pending)
+            self._deadlines.add(pending, now + seconds)
+            self._route(pending)
         return pending.future
+
+    def _try_shed(self, pending: Pending, now: float, seconds: float) -> bool:
+        """Fail a new operation if its link's backlog is too long for it, and return whether so.
+
+        During a spike, most operations end here, so this comes before all other work.
+        """
+        routing = self._cluster_view.routing
+        if type(pending) is Pending and routing is not None:
+            pending.shard = pending.locate_shard(routing)
+        if (link := self._link_of(pending.shard)) is None:
+            return False
+        self._is_shedding = link.backlog.is_shedding
+        pending.deadline = now + seconds
+        return link.try_shed(pending, now)
 
     def _track(self, pending: Pending) -> None:
         """Count the operation as in flight."""
@@ -354,8 +371,8 @@ class Operations:
             (self._replica_links.get(gid) or self._new_replica_link(gid)).enqueue(pending)
             return
         link = None if gid == NO_GROUP else self._links.get(gid) or self._new_link(gid)
-        if link is not None and link.backlog.is_shedding and link.try_shed(pending):
-            return
+        if link is not None and link.backlog.is_shedding:
+            self._is_shedding = True
         if pending.op is not None and pending.session is None and not self._assign_seq(pending):
             return
         if link is None:

@@ -43,10 +43,11 @@ class Throttle:
         self.paused_until = -inf
         self._tokens = RETRY_TOKENS
 
-    @property
-    def is_limiting(self) -> bool:
-        """Whether the window or the retry budget restricts the frames in flight."""
-        return self.is_active or self._tokens <= 0
+    def spare_frames(self, count: int) -> int:
+        """Return how many of `count` more frames may be sent together, but at least one."""
+        if self.is_active:
+            count = min(count, int((self.window - self.in_flight) / self.frame_cost_max))
+        return count if count > 1 and self._tokens > 0 else 1
 
     @property
     def has_capacity(self) -> bool:

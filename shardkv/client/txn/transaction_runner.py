@@ -100,6 +100,9 @@ class ControlOperations(Operations):
         if self._closed:
             pending.future.set_exception(Unavailable("the client was closed"))
             return
+        may_shed = self._is_shedding and type(pending) is PreparePending
+        if may_shed and self._try_shed(pending, self._loop.time(), seconds):
+            return
         self._track(pending)
         seconds = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)

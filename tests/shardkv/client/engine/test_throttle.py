@@ -34,7 +34,7 @@ def test_the_window_is_lifted_when_the_node_reports_no_more_delay():
     for _ in range(11):
         throttle.on_success(1, 0.01, 0.0)
 
-    assert not throttle.is_limiting
+    assert not throttle.is_active
 
 
 def test_without_retry_tokens_only_one_frame_is_in_flight_until_one_succeeds():
