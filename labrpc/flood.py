@@ -19,7 +19,7 @@ ROUND_SECONDS: Final = 0.25
 BEHIND_SECONDS: Final = 0.1
 """A listener is behind if it has failed to empty its listen queue for this long."""
 FIRST_SHARE: Final = 1 / 32
-SHARE_MIN: Final = 1 / 128
+SHARE_MIN: Final = 1 / 256
 SURPLUS_PER_SECOND: Final = 50
 """Throttling lets at least this many more connections pass than the server takes."""
 HEAVY_DROPS: Final = 8

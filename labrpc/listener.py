@@ -40,9 +40,11 @@ PATIENT_SECONDS: Final = 1.2
 """A flooded port serves no connection between these ages, since its client is about to leave."""
 WAIT_SECONDS_MAX: Final = 2.0
 """A flooded port rejects a connection after this long."""
-TIME_SHARE: Final = 0.25
+TIME_SHARE: Final = 0.15
 TURN_SECONDS_MAX: Final = 0.03
 POLL_SECONDS: Final = 0.025
+RETRY_SECONDS: Final = 0.001
+"""Outside a flood, how soon a server that took no connection is asked again."""
 BATCH: Final = 16
 """The number of connections that are handled between two readings of the clock."""
 THROTTLED_BACKLOG: Final = 256
@@ -153,8 +155,11 @@ class Listener:
         if credit <= 0 and not (pending.all or self._flood.is_flooded):
             self._accept(now)  # The server is waiting for these, so the time is not wasted.
         while self._clock() < now + credit:
-            dropped = self._drop_oldest(now) if pending.all else 0
-            if max(dropped, self._accept(now)) < BATCH:
+            # Probes wait in the listen queue, so during a flood it is emptied first.
+            has_more = self._accept(now) >= BATCH
+            if pending.all and not (has_more and self._flood.is_flooded):
+                has_more |= self._drop_oldest(now) == BATCH
+            if not has_more:
                 break
         pending.sort_silent(now)
         self._credit = max(credit - (self._clock() - now), -TURN_SECONDS_MAX)
@@ -168,8 +173,10 @@ class Listener:
         if self._next_turn is None:
             for listening in self.sockets:
                 self._loop.remove_reader(listening.fileno())
-        # A flood is cheaper to handle in batches.
-        delay = 0 if served and not self._flood.is_flooded else POLL_SECONDS
+        if self._flood.is_flooded or not self._pending.all:
+            delay = POLL_SECONDS  # A flood is cheaper to handle in batches.
+        else:
+            delay = 0 if served else RETRY_SECONDS
         self._next_turn = self._loop.call_later(delay, self._take_turn)
 
     def _apply_throttling(self) -> None:

@@ -28,6 +28,13 @@ GROWTH_PER_TURN: Final = 4
 """During a flood, how many connections a node with spare capacity adds at a time."""
 HANDSHAKES_QUEUED_MAX: Final = 4
 """Further TLS connections stay with the listener, which can still reorder them."""
+WASTE_SECONDS: Final = 1.0
+HANDSHAKE_GAP_SECONDS: Final = 0.15
+"""The pace of a flooded port for `WASTE_SECONDS` after a client left without a response.
+
+A handshake costs as much as ten requests. Too many of them make every request time out, and each
+timeout causes another handshake.
+"""
 
 
 class Acceptor:
@@ -49,6 +56,7 @@ class Acceptor:
         self._tls: TlsPort | None = None
         if tls is not None:
             self._tls = TlsPort(self._new_connection, tls, handshakes_max=state.connections_max)
+        self._handshake_at = float("-inf")
         self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
         self._rejection = self._rejection_date = b""
 
@@ -72,11 +80,19 @@ class Acceptor:
         if is_flooded and admission is not None:
             admission.record_flood()
         if self._tls is not None:
-            count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
+            count = min(count, self._handshake_allowance(self._tls, is_flooded))
         return count
+
+    def _handshake_allowance(self, tls: TlsPort, is_flooded: bool) -> int:
+        now = self._loop.time()
+        if is_flooded and now - max(tls.failed_at, self._state.abandoned_at) < WASTE_SECONDS:
+            return int(not tls.queued and now - self._handshake_at >= HANDSHAKE_GAP_SECONDS)
+        # Outside a flood the next turn follows at once, so a longer queue would gain nothing.
+        return max(0, (HANDSHAKES_QUEUED_MAX if is_flooded else 2) - tls.queued)
 
     def serve(self, connection: socket.socket, waited: float) -> None:
         if self._tls is not None:
+            self._handshake_at = self._loop.time()
             self._tls.adopt(connection, self._new_connection)
         else:
             self._adopting[connection] = self._loop.create_task(self._adopt(connection, waited))

@@ -292,6 +292,8 @@ class HttpConnection(asyncio.Protocol):
         self._transport.on_connection_lost()
         if self._is_satisfied and not self._requests:
             self._state.vacated += 1
+        else:
+            self._state.abandoned_at = self._loop.time()
         while self._requests:
             self._requests.pop().close()
         self._wake()

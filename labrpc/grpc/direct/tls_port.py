@@ -14,12 +14,13 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Final
 from zlib import crc32
 
 from labrpc.limits import HANDSHAKE_SECONDS
 from labrpc.listener import listen
-from labrpc.system.accepting import has_peer_left
+from labrpc.system.accepting import has_peer_left, peek
 
 HANDSHAKE_GAP_TURNS: Final = 3
 """Number of event loop iterations between the starts of two handshakes."""
@@ -56,6 +57,8 @@ class TlsPort:
         self._handshake_lock = asyncio.Lock()
         self._connect = asyncio.get_running_loop().connect_accepted_socket
         self.handshakes = 0
+        self.failed_at = -inf
+        """When a handshake last failed, on the event loop's clock."""
 
     @property
     def queued(self) -> int:
@@ -130,7 +133,8 @@ class TlsPort:
         try:
             accepted.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                await _wait_readable(accepted)
+                if peek(accepted, 1) is None:
+                    await _wait_readable(accepted)
                 self._silent.pop(accepted, None)
                 async with self._handshake_lock:
                     if has_peer_left(accepted):
@@ -154,6 +158,7 @@ class TlsPort:
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,
             )  # fmt: skip
         except OSError:  # possibly before the loop took the socket
+            self.failed_at = asyncio.get_running_loop().time()
             with contextlib.suppress(OSError):
                 accepted.close()
             raise
