@@ -18,6 +18,8 @@ ROUND_SECONDS: Final = 0.25
 """The interval at which throttling is adjusted."""
 BEHIND_SECONDS: Final = 0.1
 """A listener is behind if it has failed to empty its listen queue for this long."""
+CATCH_UP_SECONDS: Final = 2.5
+"""If a listener stays behind for this long, throttling misses the flood."""
 FIRST_SHARE: Final = 1 / 32
 SHARE_MIN: Final = 1 / 256
 SURPLUS_PER_SECOND: Final = 50
@@ -33,11 +35,12 @@ class FloodState:
         share: The share of the attempts of `heavy_addresses` that should pass; 1 unless throttling.
         accepted: Connections accepted in this round. The listener maintains it and `served`.
         served: Connections given to the server in this round.
+        is_overrun: Whether throttling has proved insufficient for this flood.
         is_behind: Whether the listener fails to keep up with the new connections.
     """
 
     def __init__(self, now: float) -> None:
-        self.is_flooded = self.is_behind = False
+        self.is_flooded = self.is_behind = self.is_overrun = False
         self.share = 1.0
         self.accepted = self.served = 0
         self._backlog_since = inf
@@ -73,6 +76,7 @@ class FloodState:
             if not (self.is_flooded and self.is_behind):
                 return False
             self.share = FIRST_SHARE
+            self._backlog_since = now - BEHIND_SECONDS
         elif seconds < ROUND_SECONDS:
             return False
         else:
@@ -80,6 +84,8 @@ class FloodState:
             factor_max = 1 if self.is_behind else 4
             factor = min(max(wanted / max(self.accepted, 1), 0.5), factor_max)
             self.share = min(max(self.share * factor, SHARE_MIN), 1.0)
+            is_stuck = now - self._backlog_since >= CATCH_UP_SECONDS
+            self.is_overrun = self.share < 1 and (self.is_overrun or is_stuck)
         self._round_started_at = now
         self.accepted = self.served = 0
         return True

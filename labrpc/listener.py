@@ -47,7 +47,7 @@ RETRY_SECONDS: Final = 0.001
 """Outside a flood, how soon a server that took no connection is asked again."""
 BATCH: Final = 16
 """The number of connections that are handled between two readings of the clock."""
-THROTTLED_BACKLOG: Final = 256
+OVERRUN_BACKLOG: Final = 256
 """A short listen queue keeps its connections fresh even if the SYN filter misses the flood."""
 ACCEPT_RETRY_SECONDS: Final = 1.0
 
@@ -181,8 +181,9 @@ class Listener:
 
     def _apply_throttling(self) -> None:
         share, addresses = self._flood.share, self._flood.heavy_addresses()
+        backlog = min(self._backlog, OVERRUN_BACKLOG) if self._flood.is_overrun else self._backlog
         for listening in self.sockets:
-            listening.listen(self._backlog if share == 1 else min(self._backlog, THROTTLED_BACKLOG))
+            listening.listen(backlog)
             try:
                 filter_syns(listening, addresses, share)
             except OSError as error:

@@ -75,6 +75,8 @@ class Acceptor:
             count = min(vacated + 1, CONNECTIONS_PER_TURN)
         elif admission is not None and admission.is_busy:
             count = vacated * 3 // 4
+        elif admission is not None and admission.is_slow:
+            count = vacated + 1
         else:
             count = vacated + GROWTH_PER_TURN
         if is_flooded and admission is not None:

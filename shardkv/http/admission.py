@@ -13,6 +13,7 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
+from labrpc.admission.limit import TARGET_SECONDS
 from labrpc.admission.queue import AdmissionQueue, Ticket
 from labrpc.calls import BULK, NORMAL, UNKNOWN_CALLER, Caller
 from labrpc.pending_connections import CLASSES
@@ -47,6 +48,11 @@ class HttpAdmission:
         """Whether the open connections already bring more requests than may run."""
         is_waiting = bool(self.reads.queued or self.writes.queued)
         return is_waiting or self.loop.time() - self._waited_at < BUSY_SECONDS
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether admitted requests take so long that more of them might time out."""
+        return max(self.reads.limit.latency, self.writes.limit.latency) > 2 * TARGET_SECONDS
 
     def count_shed(self, is_expired: bool) -> None:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""

@@ -224,6 +224,12 @@ def test_throttling_settles_at_a_small_surplus_and_spares_other_addresses():
     assert 40 < 4000 * flood.share < 60
     assert flood.is_flooded
     assert flood.heavy_addresses() == ["192.0.2.1"]
+    assert not flood.is_overrun
+
+    for now in (10.0, 15.0):
+        flood.record_backlog(True, now)
+        flood.update(now)
+    assert flood.is_overrun
 
 
 @pytest.mark.parametrize(
