@@ -28,9 +28,10 @@ GROWTH_PER_TURN: Final = 4
 """During a flood, how many connections a node with spare capacity adds at a time."""
 HANDSHAKES_QUEUED_MAX: Final = 4
 """Further TLS connections stay with the listener, which can still reorder them."""
+PAUSE_SECONDS: Final = 0.15
+"""The time between two additional connections of a flooded port whose requests are slow."""
 WASTE_SECONDS: Final = 1.0
-HANDSHAKE_GAP_SECONDS: Final = 0.15
-"""The pace of a flooded port for `WASTE_SECONDS` after a client left without a response.
+"""Handshakes keep that pace for this long after a client has left without a response.
 
 A handshake costs as much as ten requests. Too many of them make every request time out, and each
 timeout causes another handshake.
@@ -56,7 +57,7 @@ class Acceptor:
         self._tls: TlsPort | None = None
         if tls is not None:
             self._tls = TlsPort(self._new_connection, tls, handshakes_max=state.connections_max)
-        self._handshake_at = float("-inf")
+        self._allowed_at = float("-inf")
         self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
         self._rejection = self._rejection_date = b""
 
@@ -72,29 +73,35 @@ class Acceptor:
         # Clients without keep-alive need their connections replaced, or the node would idle.
         vacated, state.vacated = state.vacated, 0
         if not is_flooded:
-            count = min(vacated + 1, CONNECTIONS_PER_TURN)
+            # Taking a burst faster than necessary would only exhaust the connection limit.
+            is_crowded = len(state.connections) > state.connections_max // 8
+            count = 1 if is_crowded else min(vacated + 1, CONNECTIONS_PER_TURN)
         elif admission is not None and admission.is_busy:
             count = vacated * 3 // 4
         elif admission is not None and admission.is_slow:
-            count = vacated + 1
+            count = vacated + self._has_paused()
         else:
             count = vacated + GROWTH_PER_TURN
         if is_flooded and admission is not None:
             admission.record_flood()
         if self._tls is not None:
             count = min(count, self._handshake_allowance(self._tls, is_flooded))
+        if count:
+            self._allowed_at = self._loop.time()
         return count
+
+    def _has_paused(self) -> bool:
+        return self._loop.time() - self._allowed_at >= PAUSE_SECONDS
 
     def _handshake_allowance(self, tls: TlsPort, is_flooded: bool) -> int:
         now = self._loop.time()
         if is_flooded and now - max(tls.failed_at, self._state.abandoned_at) < WASTE_SECONDS:
-            return int(not tls.queued and now - self._handshake_at >= HANDSHAKE_GAP_SECONDS)
+            return int(not tls.queued and self._has_paused())
         # Outside a flood the next turn follows at once, so a longer queue would gain nothing.
         return max(0, (HANDSHAKES_QUEUED_MAX if is_flooded else 2) - tls.queued)
 
     def serve(self, connection: socket.socket, waited: float) -> None:
         if self._tls is not None:
-            self._handshake_at = self._loop.time()
             self._tls.adopt(connection, self._new_connection)
         else:
             self._adopting[connection] = self._loop.create_task(self._adopt(connection, waited))

@@ -40,6 +40,7 @@ class HttpAdmission:
         self.loop = asyncio.get_running_loop()
         self.reads = metrics.admission.new_queue()
         self.writes = metrics.admission.new_queue()
+        self.last_measured = self.writes  # The latency of an unused queue is out of date.
         self._metrics = metrics
         self._episode_started_at = self._waited_at = -inf
 
@@ -52,7 +53,7 @@ class HttpAdmission:
     @property
     def is_slow(self) -> bool:
         """Whether admitted requests take so long that more of them might time out."""
-        return max(self.reads.limit.latency, self.writes.limit.latency) > 2 * TARGET_SECONDS
+        return self.last_measured.limit.latency > 2 * TARGET_SECONDS
 
     def count_shed(self, is_expired: bool) -> None:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""
@@ -132,6 +133,7 @@ class Turn:
             return
         if is_measured:
             self._queue.release(ticket)
+            self._admission.last_measured = self._queue
         else:
             self._queue.discard(ticket)
 

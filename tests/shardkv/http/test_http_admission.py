@@ -9,12 +9,11 @@ import pytest
 
 from labrpc.admission.limit import COST_MAX
 from labrpc.calls import UNKNOWN_CALLER
-from labrpc.grpc.direct.tls_port import TlsPort
 from labrpc.pending_connections import URGENT
 from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
 from shardkv.group.server.request_metrics import RequestMetrics
-from shardkv.http.acceptor import HANDSHAKE_GAP_SECONDS, WASTE_SECONDS, Acceptor
+from shardkv.http.acceptor import PAUSE_SECONDS, WASTE_SECONDS, Acceptor
 from shardkv.http.admission import HttpAdmission
 from shardkv.http.message import ClientGone, Headers, Peer, Request
 from shardkv.http.routes import URGENT_PATHS
@@ -194,18 +193,15 @@ def test_a_request_is_authorized_again_after_its_wait(tmp_path):
     with_world(tmp_path, scenario)
 
 
-def test_a_flooded_port_slows_its_handshakes_while_clients_leave(monkeypatch):
-    monkeypatch.setattr(TlsPort, "adopt", lambda *_: None)
-
+def test_a_flooded_port_slows_its_handshakes_while_clients_leave():
     async def main():
         loop = asyncio.get_running_loop()
         state, tls = ServerState(loop, loop.time), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         acceptor = Acceptor(None, state, tls, lambda: None, ())
         state.abandoned_at = loop.time()
-        acceptor.serve(None, 0.0)
         assert acceptor.allowance(is_flooded=False) == 1
         assert acceptor.allowance(is_flooded=True) == 0
-        await asyncio.sleep(2 * HANDSHAKE_GAP_SECONDS)
+        await asyncio.sleep(2 * PAUSE_SECONDS)
         assert acceptor.allowance(is_flooded=True) == 1
         await asyncio.sleep(WASTE_SECONDS)
         assert acceptor.allowance(is_flooded=True) > 1
@@ -221,6 +217,11 @@ def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements(
         acceptor = Acceptor(None, state, None, lambda: admission, URGENT_PATHS)
         assert acceptor.allowance(is_flooded=True) > 0
         assert metrics.admission.is_shedding
+
+        admission.writes.limit.latency = 1.0
+        await asyncio.sleep(2 * PAUSE_SECONDS)
+        assert [acceptor.allowance(is_flooded=True) for _ in range(2)] == [1, 0]
+        admission.writes.limit.latency = 0.0
 
         admission.source_of_waiting(get_request(), "")
         assert acceptor.allowance(is_flooded=False) == 1
