@@ -25,6 +25,8 @@ from shardkv.http.requests import stated_timeout
 from shardkv.limits import BYTES_PER_COST
 from shardkv.node.auth.principal import Principal
 
+SAMPLE_INTERVAL: Final = 7
+"""While there is no limit, one small request stands for this many. The others need no ticket."""
 BUSY_SECONDS: Final = 0.3
 """For how long after a request had to wait the port has no use for more connections."""
 ESTABLISHED_SECONDS: Final = 1.0
@@ -42,6 +44,7 @@ class HttpAdmission:
         self.writes = metrics.admission.new_queue()
         self.last_measured = self.writes  # The latency of an unused queue is out of date.
         self._metrics = metrics
+        self._unsampled = {self.reads: 0, self.writes: 0}
         self._episode_started_at = self._waited_at = -inf
 
     @property
@@ -54,6 +57,21 @@ class HttpAdmission:
     def is_slow(self) -> bool:
         """Whether admitted requests take so long that more of them might time out."""
         return self.last_measured.limit.latency > 2 * TARGET_SECONDS
+
+    def turn_for(self, request: Request, principal: Principal, is_read: bool) -> "Turn | None":
+        """Return the admission of a request, or None if it may simply run."""
+        queue = self.reads if is_read else self.writes
+        if (
+            queue.limit.is_engaged
+            or queue.queued
+            or request.is_closed
+            or request.waited
+            or not request.is_complete
+            or request.body_bytes >= BYTES_PER_COST
+        ):
+            return Turn(self, queue, request, principal, 1)
+        unsampled = self._unsampled[queue] = (self._unsampled[queue] + 1) % SAMPLE_INTERVAL
+        return None if unsampled else Turn(self, queue, request, principal, SAMPLE_INTERVAL)
 
     def count_shed(self, is_expired: bool) -> None:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""
@@ -91,15 +109,22 @@ class Turn:
         "_queue",
         "_request",
         "_ticket",
+        "_weight",
     )
 
     def __init__(
-        self, admission: HttpAdmission, request: Request, principal: Principal, is_read: bool
+        self,
+        admission: HttpAdmission,
+        queue: AdmissionQueue,
+        request: Request,
+        principal: Principal,
+        weight: int,
     ) -> None:
         self._admission = admission
         self._request = request
         self._principal = principal
-        self._queue: AdmissionQueue = admission.reads if is_read else admission.writes
+        self._queue = queue
+        self._weight = weight  # The number of requests that this one stands for.
         self._ticket: Ticket | None = None
         self._is_abandoned = False
 
@@ -120,7 +145,7 @@ class Turn:
             caller = Caller(None, self._admission.loop.time() + timeout - request.waited)
         else:
             request.waited = 0.0  # Only a client's own timeout includes the wait to be accepted.
-        cost = 1 + request.body_bytes // BYTES_PER_COST
+        cost = self._weight + request.body_bytes // BYTES_PER_COST
         self._ticket = self._queue.try_admit(cost, caller)
         if self._ticket is None:
             await self._wait(cost, caller.deadline, priority)

@@ -270,7 +270,8 @@ class App:
                 if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
                     options.check_unused_body(unused)
             if route.priority != CONTROL and self.admission is not None:
-                turn = Turn(self.admission, request, principal, is_read=options is None)
+                turn = self.admission.turn_for(request, principal, is_read=options is None)
+            if turn is not None:
                 if (
                     route.priority == BULK
                     or route.kind == "watch"

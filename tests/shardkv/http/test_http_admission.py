@@ -14,7 +14,7 @@ from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.http.acceptor import PAUSE_SECONDS, WASTE_SECONDS, Acceptor
-from shardkv.http.admission import HttpAdmission
+from shardkv.http.admission import SAMPLE_INTERVAL, HttpAdmission
 from shardkv.http.message import ClientGone, Headers, Peer, Request
 from shardkv.http.routes import URGENT_PATHS
 from shardkv.http.server_state import ServerState
@@ -22,6 +22,12 @@ from tests.support.http import JSON, OCTETS, RecordingConnection, with_world
 from tests.support.users import TABLE
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def without_sampling(monkeypatch):
+    """Admit every request, as an engaged limit does."""
+    monkeypatch.setattr("shardkv.http.admission.SAMPLE_INTERVAL", 1)
 
 
 def queues_of(world):
@@ -177,6 +183,28 @@ def test_a_burst_succeeds_and_an_established_client_at_its_address_overtakes_it(
             await running
 
         assert {request.connection.answer.status for request in burst} == {404}
+
+    with_world(tmp_path, scenario)
+
+
+def test_sampled_requests_engage_the_limit_which_then_applies_to_all(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.http.admission.SAMPLE_INTERVAL", SAMPLE_INTERVAL)
+
+    async def scenario(world):
+        front, server = world.fronts[0], asyncio.Lock()
+        row = await front.clerk.get_row("k")
+
+        async def one_at_a_time(*_, **__):
+            async with server:
+                return await asyncio.sleep(0.01, row)
+
+        monkeypatch.setattr(front.clerk, "get_row", one_at_a_time)
+        running = [asyncio.create_task(front.front.app(get_request())) for _ in range(500)]
+        await asyncio.sleep(3)
+        running += [asyncio.create_task(front.front.app(get_request())) for _ in range(20)]
+        await asyncio.sleep(0)
+        assert front.front.app.admission.reads.queued == 20
+        await asyncio.gather(*running)
 
     with_world(tmp_path, scenario)
 
