@@ -27,6 +27,7 @@ from shardkv.node.auth.principal import Principal
 
 SAMPLE_INTERVAL: Final = 7
 """While there is no limit, one small request stands for this many. The others need no ticket."""
+SLOW_SECONDS: Final = 1.5 * TARGET_SECONDS
 BUSY_SECONDS: Final = 0.3
 """For how long after a request had to wait the port has no use for more connections."""
 ESTABLISHED_SECONDS: Final = 1.0
@@ -56,7 +57,7 @@ class HttpAdmission:
     @property
     def is_slow(self) -> bool:
         """Whether admitted requests take so long that more of them might time out."""
-        return self.last_measured.limit.latency > 2 * TARGET_SECONDS
+        return self.last_measured.limit.latency > SLOW_SECONDS
 
     def turn_for(self, request: Request, principal: Principal, is_read: bool) -> "Turn | None":
         """Return the admission of a request, or None if it may simply run."""

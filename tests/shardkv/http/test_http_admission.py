@@ -200,7 +200,10 @@ def test_sampled_requests_engage_the_limit_which_then_applies_to_all(tmp_path, m
 
         monkeypatch.setattr(front.clerk, "get_row", one_at_a_time)
         running = [asyncio.create_task(front.front.app(get_request())) for _ in range(500)]
-        await asyncio.sleep(3)
+        for task in running:
+            await task
+            if front.front.app.admission.reads.limit.is_engaged:
+                break
         running += [asyncio.create_task(front.front.app(get_request())) for _ in range(20)]
         await asyncio.sleep(0)
         assert front.front.app.admission.reads.queued == 20
