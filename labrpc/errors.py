@@ -18,9 +18,11 @@ class RpcError(Exception):
     Attributes:
         error_type: The stable name that the typed service reports to its client. If it is empty,
             the name follows from the status code.
+        retry_seconds: How long the typed service tells its client to wait before a retry, or 0.
     """
 
     error_type = ""
+    retry_seconds = 0.0
 
 
 class Unreachable(RpcError):

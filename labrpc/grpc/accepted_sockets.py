@@ -16,8 +16,9 @@ from urllib.parse import unquote
 
 from labrpc.grpc.keepalive import quiet_seconds, unacked_data
 from labrpc.system.descriptors import open_descriptors
+from labrpc.system.tcp import is_listening
 
-_DESCRIPTORS_PER_TURN: Final = 256
+_DESCRIPTORS_PER_TURN: Final = 32
 """Descriptors examined before the loop runs its other callbacks, such as Raft's heartbeats."""
 
 
@@ -85,38 +86,39 @@ class AcceptedSockets:
             return None
         found: dict[tuple[int, int], AcceptedSocket] = {}
         for count, descriptor in enumerate(descriptors, 1):
-            with contextlib.suppress(OSError):  # closed meanwhile, or not connected
-                status = os.fstat(descriptor)
-                key = descriptor, status.st_ino
-                if key in self._known and status.st_ino:  # some systems report no inode
-                    found[key] = self._known[key]
-                elif stat.S_ISSOCK(status.st_mode):
-                    with borrow_socket(descriptor) as connection:
-                        if peer := self._peer_of(connection):
-                            found[key] = AcceptedSocket(descriptor, peer)
+            self._examine(descriptor, found)
             if not count % _DESCRIPTORS_PER_TURN:
                 await asyncio.sleep(0)
         self._known = found
         return list(found.values())
 
+    def find_now(self) -> list[AcceptedSocket]:
+        """Like `find`, without yielding to the event loop."""
+        found: dict[tuple[int, int], AcceptedSocket] = {}
+        for descriptor in open_descriptors():
+            self._examine(descriptor, found)
+        self._known = found
+        return list(found.values())
+
+    def _examine(self, descriptor: int, found: dict[tuple[int, int], AcceptedSocket]) -> None:
+        """Add a descriptor to `found` if it is a connection of this port."""
+        with contextlib.suppress(OSError):  # closed meanwhile, or not connected
+            status = os.fstat(descriptor)
+            key = descriptor, status.st_ino
+            if key in self._known and status.st_ino:  # some systems report no inode
+                found[key] = self._known[key]
+            elif stat.S_ISSOCK(status.st_mode):
+                with borrow_socket(descriptor) as connection:
+                    if peer := self._peer_of(connection):
+                        found[key] = AcceptedSocket(descriptor, peer)
+
     def close_if_quiet(self, accepted: AcceptedSocket, seconds: float) -> bool:
         """Close a connection unless data has moved within `seconds`, and return whether it did.
 
-        gRPC's threads may close a descriptor at any time, and its number is then reused. So the
-        socket is identified again through a duplicate, which cannot change, and is only shut down.
-        gRPC sees the end of the stream and closes its own descriptor.
+        The socket is only shut down. gRPC sees the end of the stream and closes its own descriptor.
         """
         try:
-            # Closing the duplicate of a file would release the process's POSIX locks on it.
-            if not stat.S_ISSOCK(os.fstat(accepted.descriptor).st_mode):
-                return False
-            # `socket.dup` would also switch the shared socket to blocking mode.
-            with contextlib.ExitStack() as stack:
-                duplicate = os.dup(accepted.descriptor)
-                stack.callback(os.close, duplicate)
-                connection = stack.enter_context(borrow_socket(duplicate))
-                if self._peer_of(connection) != accepted.peer:
-                    return False
+            with self.duplicate(accepted) as connection:
                 if quiet_seconds(connection) < seconds or unacked_data(connection) is not None:
                     return False
                 connection.shutdown(socket.SHUT_RDWR)
@@ -124,19 +126,48 @@ class AcceptedSockets:
             return False
         return True
 
+    @contextlib.contextmanager
+    def duplicate(self, accepted: AcceptedSocket) -> Iterator[socket.socket]:
+        """Yield a connection's socket, or raise `OSError` if it has closed.
+
+        gRPC's threads may close a descriptor at any time, and its number is then reused. So the
+        socket is identified again through a duplicate, which cannot change.
+        """
+        # Closing the duplicate of a file would release the process's POSIX locks on it.
+        if not stat.S_ISSOCK(os.fstat(accepted.descriptor).st_mode):
+            raise ConnectionResetError("the connection has closed")
+        # `socket.dup` would also switch the shared socket to blocking mode.
+        with contextlib.ExitStack() as stack:
+            duplicate = os.dup(accepted.descriptor)
+            stack.callback(os.close, duplicate)
+            connection = stack.enter_context(borrow_socket(duplicate))
+            if self._peer_of(connection) != accepted.peer:
+                raise ConnectionResetError("the connection has closed")
+            yield connection
+
     def _peer_of(self, connection: socket.socket) -> str:
         """Return the peer of a socket if this port accepted it, and "" otherwise."""
+        return Endpoint.of(*connection.getpeername()[:2]).peer if self._is_own(connection) else ""
+
+    def _is_own(self, connection: socket.socket) -> bool:
         if connection.family not in (socket.AF_INET, socket.AF_INET6):
-            return ""
+            return False
         if connection.type != socket.SOCK_STREAM:
-            return ""
+            return False
         host, port, *_ = connection.getsockname()
-        if not any(
+        return any(
             port == own.port and (own.host.is_unspecified or own == Endpoint.of(host, port))
             for own in self._endpoints
-        ):
-            return ""
-        return Endpoint.of(*connection.getpeername()[:2]).peer
+        )
+
+    def listeners(self) -> "AcceptedSockets":
+        """Return the port's listening sockets, in the place of its connections."""
+        return _ListeningSockets(self._endpoints)
+
+
+class _ListeningSockets(AcceptedSockets):
+    def _peer_of(self, connection: socket.socket) -> str:
+        return "listening" if is_listening(connection) and self._is_own(connection) else ""
 
 
 class DialedSockets(AcceptedSockets):

@@ -46,12 +46,14 @@ class LocalFirstTransport:
             raise Unreachable(f"deadline exceeded before calling {to}")
         usage = ConnectionInFlight()
         try:
-            port.in_flight.admit(usage, len(body))
+            # The typed calls that fill the port cannot finish without this one.
+            port.in_flight.admit(usage, len(body), is_control=True)
         except PortClosing as stopping:
             raise Unreachable(str(stopping)) from None
         now = asyncio.get_running_loop().time()
         timeout = useful_seconds(method, timeout, now)
-        CALLER.set(describe_caller(self, method, now + timeout))
+        # The process has admitted these requests already, so it needs no advice to send less.
+        CALLER.set(describe_caller(self, method, now + timeout)._replace(is_annotated=False))
         try:
             async with asyncio.timeout(timeout) as limit:
                 return await handler(body)

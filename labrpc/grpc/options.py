@@ -60,9 +60,17 @@ the name again only once that is closed. gRPC takes up to twice this time to clo
 still less than that peer's maximum backoff.
 """
 
+TYPED_HANDSHAKE_SECONDS: Final = 60.0
+"""The time for the TLS and HTTP/2 handshakes on a port with the typed service.
 
-def server(limits: PortLimits) -> Options:
+A connection may start suspended (`server/flood_guard.py`), and if many timed out together, their
+clients would flood the port again. Silent connections are still closed when the port is full.
+"""
+
+
+def server(limits: PortLimits, *, is_typed: bool = False) -> Options:
     """Return the options for a listening port."""
+    handshake_seconds = TYPED_HANDSHAKE_SECONDS if is_typed else HANDSHAKE_SECONDS
     return (
         *_COMMON,
         # By default, a second server can bind the same port and take half of its connections.
@@ -77,7 +85,7 @@ def server(limits: PortLimits) -> Options:
         # half of its calls rejected. Without this protection, a flood of immediately reset streams
         # still has a limited cost, measured at 80 MB of additional memory.
         ("grpc.http.overload_protection", 0),
-        ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_SECONDS * 1000)),
+        ("grpc.server_handshake_timeout_ms", int(handshake_seconds * 1000)),
         # Allow keepalive pings twice as often as this package's clients send them.
         ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 500)),
     )

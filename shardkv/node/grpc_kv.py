@@ -22,7 +22,10 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.kv import KV_METHODS, CallerInfo
+from labrpc.grpc.server.kv_admission import AdmissionHooks
 from labrpc.grpc.server.unknown_fields import check_known_fields
+from labrpc.grpc.transport import GrpcTransport
+from shardkv.access.rpc_table import RPCS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
@@ -32,8 +35,16 @@ from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ALL, ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
-from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable, ValueTooLong
-from shardkv.limits import MIB, PAGE_ROWS_MAX
+from shardkv.errors import (
+    Closed,
+    InvalidArgument,
+    Overloaded,
+    ShardKVError,
+    Unavailable,
+    ValueTooLong,
+)
+from shardkv.group.server.request_metrics import RequestMetrics
+from shardkv.limits import BYTES_PER_COST, MIB, PAGE_ROWS_MAX
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.logins import CredentialVerifier
@@ -43,6 +54,7 @@ from shardkv.node.grpc_files import GrpcFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, KeyVersion, Put
 
@@ -79,6 +91,21 @@ METHODS: Final[Mapping[str, AccessRule]] = {
 }
 """The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
+CONTROL_RPCS: Final = frozenset(
+    name
+    for name, rpc in RPCS.items()
+    if rpc.permission is not AccessRule.KEYS and name != WAIT_FOR_REPLICAS
+)
+"""The internal RPCs whose number does not grow with the clients' reads and writes."""
+
+
+def serve_typed(
+    transport: GrpcTransport, authenticator: "TypedAuthenticator", metrics: RequestMetrics
+) -> None:
+    """Serve typed calls under the node's admission control, and keep a reserve for operators."""
+    hooks = AdmissionHooks(metrics.admission, metrics.count_rejected, BYTES_PER_COST)
+    transport.server.serve_kv(authenticator, hooks)
+    transport.server.in_flight.control_methods = CONTROL_RPCS
 
 
 class CallLimits:
@@ -675,7 +702,10 @@ def _token(session: ReadSession | None) -> str:
 
 def _raise_rpc_error(error: ShardKVError) -> NoReturn:
     """Raise the transport error that corresponds to a store error."""
-    raise _with_error_type(_transport_error(error), error_type(error)) from error
+    failure = _with_error_type(_transport_error(error), error_type(error))
+    if isinstance(error, Overloaded):
+        failure.retry_seconds = error.retry_seconds
+    raise failure from error
 
 
 def _with_error_type(failure: RpcError, name: str) -> RpcError:

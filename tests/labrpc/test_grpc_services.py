@@ -139,7 +139,8 @@ def test_the_clients_deadline_reaches_the_handler() -> None:
 
             assert 5 < shelf.timeouts[0] <= 7.0  # gRPC rounds
             most = UNARY_SECONDS_MAX - DEADLINE_MARGIN_SECONDS  # leaves time to report the outcome
-            assert shelf.timeouts[1:] == [most, most]
+            assert shelf.timeouts[1:] == pytest.approx([most, most], abs=1)
+            assert max(shelf.timeouts) <= most
 
     run(scenario())
 

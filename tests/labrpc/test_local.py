@@ -62,8 +62,10 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
             assert await call(b"abandoned") == "INTERNAL"
             assert await call(b"echo", 0) == "Unreachable"
             assert port.server.operations == 0
-            crowd = await asyncio.gather(call(b"hang", 0.3), call(b"echo"))
-            assert crowd == ["Unknown", "RESOURCE_EXHAUSTED"]
+            # Local calls may also use the reserve, which is one call here.
+            hanging = [call(b"hang", 0.3) for _ in range(1 + is_local)]
+            crowd = await asyncio.gather(*hanging, call(b"echo"))
+            assert crowd == ["Unknown"] * len(hanging) + ["RESOURCE_EXHAUSTED"]
             port.server.in_flight.close()
             assert await call(b"echo") == "Unreachable"
         finally:

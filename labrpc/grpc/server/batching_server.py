@@ -11,8 +11,9 @@ public interface, so `server.py` imports this one only on releases of grpcio tha
 """
 
 import asyncio
+import time
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
@@ -21,6 +22,7 @@ from labrpc.grpc.options import Options
 from labrpc.grpc.server.completion_queue import CompletionQueue
 from labrpc.grpc.server.server_call import Metadata, ServerCall
 
+_DEADLINE_EXCEEDED: Final = grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
 _CALLS_REQUESTED: Final = 32
 """How many calls gRPC's own threads may accept before the event loop has seen any of them."""
 
@@ -32,10 +34,33 @@ class _CallDetails(NamedTuple):
     invocation_metadata: Metadata
 
 
+class CallScreen(Protocol):
+    """Sees calls before their handlers do."""
+
+    def start(self, method: bytes, call: ServerCall, handler: Any) -> None:
+        """Start or reject a call, now or later."""
+
+    def on_expired(self) -> None:
+        """Record a call whose deadline passed before the event loop saw it."""
+
+    def on_release(self, call: ServerCall) -> None:
+        """Record that a call has ended."""
+
+    def close(self) -> None:
+        """Reject the calls that have not been started."""
+
+
 class BatchingServer(grpc.aio.Server):
     """A server that selects handlers by method name only. Their context is a `ServerCall`."""
 
-    def __init__(self, *, options: Options, maximum_concurrent_rpcs: int) -> None:
+    def __init__(
+        self,
+        *,
+        options: Options,
+        maximum_concurrent_rpcs: int,
+        screen: CallScreen | None = None,
+    ) -> None:
+        self._screen = screen
         self._calls_max = maximum_concurrent_rpcs
         self._core = cygrpc.Server(options, False)
         self._queue = CompletionQueue()
@@ -69,6 +94,8 @@ class BatchingServer(grpc.aio.Server):
         """Reject new calls, cancel those that remain after `grace` seconds, and close the port."""
         if self._is_serving:
             self._is_serving = False
+            if self._screen is not None:
+                self._screen.close()
             self._core.shutdown(self._queue.core, self._on_shutdown)
             self._requested += 1
             await asyncio.wait([self._stopped], timeout=grace or 0)
@@ -103,6 +130,11 @@ class BatchingServer(grpc.aio.Server):
         if not event.success:  # The server is stopping.
             self._check_stopped()
             return
+        if self._screen is not None and event.call_details.deadline < time.time():
+            event.call.cancel(_DEADLINE_EXCEEDED, b"the deadline passed before the call was read")
+            self._screen.on_expired()
+            self._check_stopped()
+            return
         call = ServerCall(event, self._on_release)
         self._calls.add(call)
         method = event.call_details.method
@@ -111,11 +143,15 @@ class BatchingServer(grpc.aio.Server):
             call.reject(grpc.StatusCode.UNIMPLEMENTED, "unknown method")
         elif len(self._calls) > self._calls_max:
             call.reject(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent calls")
+        elif self._screen is not None and self._is_serving:
+            self._screen.start(method, call, handler)
         else:
             call.start(handler)
 
     def _on_release(self, call: ServerCall) -> None:
         self._calls.remove(call)
+        if self._screen is not None:
+            self._screen.on_release(call)
         self._check_stopped()
 
     def _on_shutdown(self, _event: object) -> None:

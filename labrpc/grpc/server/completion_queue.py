@@ -3,12 +3,16 @@
 import asyncio
 import contextvars
 import threading
+import time
 from typing import Any, Final
 
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 EVENTS_PER_TURN_MAX: Final = 256
 """Events handled before the loop runs its other callbacks, such as Raft's heartbeats."""
+TURN_SECONDS_MAX: Final = 0.05
+"""The same limit for a process that gets little CPU time."""
+_EVENTS_PER_CLOCK_READING: Final = 16
 
 _TIMEOUT: Final = cygrpc.CompletionType.queue_timeout
 _SHUTDOWN: Final = cygrpc.CompletionType.queue_shutdown
@@ -57,6 +61,7 @@ class CompletionQueue:
             self._dispatch(event)
 
     def _dispatch(self, event: Any) -> None:
+        until = time.monotonic() + TURN_SECONDS_MAX
         try:
             for remaining in range(EVENTS_PER_TURN_MAX - 1, -1, -1):
                 kind = event.completion_type
@@ -65,6 +70,8 @@ class CompletionQueue:
                 if kind in (_TIMEOUT, _SHUTDOWN):
                     break
                 event.tag(event)
+                if not remaining % _EVENTS_PER_CLOCK_READING and time.monotonic() > until:
+                    break
                 if remaining:
                     event = self.core.poll(0)
         finally:  # The loop reports a callback's exception; the remaining events are not lost.

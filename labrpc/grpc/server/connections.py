@@ -18,7 +18,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from labrpc.errors import Refused
@@ -74,6 +74,15 @@ class PortConnections:
     def utilization(self) -> float:
         """The fraction of `connections_max` that clients have in use."""
         return len(self._clients) / self._clients_max
+
+    def calls_of(self, peer: str) -> int:
+        """Return the number of client calls and streams that are running on a connection."""
+        return self._clients.get(peer, 0)
+
+    @property
+    def with_streams(self) -> Collection[str]:
+        """The connections that have a stream, or a call that counts as no client."""
+        return self._others.keys()
 
     def begin(self, peer: str, *, is_client: bool) -> None:
         """Mark a connection as in use until `end` is called with the same arguments.

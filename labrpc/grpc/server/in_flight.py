@@ -1,10 +1,16 @@
-"""Admission control for a port: limits on in-flight calls, and the tasks that execute them."""
+"""A port's fixed limits on in-flight calls, and the tasks that execute the calls.
+
+The limits only bound memory. Admission control (`labrpc/admission/`) decides which calls run.
+Control calls have a reserve beyond each limit, so ordinary calls cannot lock them out.
+"""
 
 import asyncio
 import logging
 import secrets
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from math import ceil
 from typing import Final
 
 from labrpc.errors import Refused
@@ -19,7 +25,10 @@ UNREAD_RESPONSE_FACTOR: Final = 4
 The size of a response is unknown when its request is admitted. Without this limit, a client could
 exhaust memory by requesting a thousand large values and reading none of them.
 """
-RETRY_HINT: Final = "retry in 100 ms, or on another node"
+RETRY_SECONDS: Final = 0.1
+RETRY_HINT: Final = f"retry in {RETRY_SECONDS * 1000:.0f} ms, or on another node"
+RESERVE_SHARE: Final = 0.25
+"""Control calls may exceed each limit by this share."""
 
 
 class PortClosing(Exception):
@@ -42,6 +51,9 @@ class PortInFlight:
 
     def __init__(self, limits: PortLimits) -> None:
         self._limits = limits
+        self._control_limits = _with_reserve(limits)
+        self.control_methods: frozenset[str] = frozenset()
+        """The methods whose calls are control calls, even if the caller states no priority."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.operations = 0
         self.bytes = 0  # the sum of `ConnectionInFlight.bytes` over all connections
@@ -78,14 +90,14 @@ class PortInFlight:
             self.clients -= is_client
             self.connections.end(peer, is_client=is_client)
 
-    def admit(self, usage: ConnectionInFlight, size: int) -> None:
+    def admit(self, usage: ConnectionInFlight, size: int, is_control: bool = False) -> None:
         """Admit an operation of `size` bytes, which counts against the limits until `release`.
 
         Raises:
             PortClosing: The port is closing.
             Refused: A limit is reached (RESOURCE_EXHAUSTED).
         """
-        limits = self._limits
+        limits = self._control_limits if is_control else self._limits
         if self.closing:
             raise PortClosing
         if usage.operations >= limits.connection_operations_max:
@@ -105,13 +117,15 @@ class PortInFlight:
         self.refused += 1
         raise Refused("RESOURCE_EXHAUSTED", f"reached the limit of {bound}; {RETRY_HINT}")
 
-    def reserve_response(self, usage: ConnectionInFlight, size: int) -> None:
+    def reserve_response(
+        self, usage: ConnectionInFlight, size: int, is_control: bool = False
+    ) -> None:
         """Count a response of `size` bytes against the limits until `release`.
 
         Raises:
             Refused: A limit is reached. The code is INTERNAL, because the operation was executed.
         """
-        limits = self._limits
+        limits = self._control_limits if is_control else self._limits
         unread_max = UNREAD_RESPONSE_FACTOR * limits.connection_bytes_max
         if usage.bytes + size > unread_max and usage.operations > 1:
             bound = (
@@ -155,6 +169,17 @@ class PortInFlight:
         for task in unfinished:
             task.cancel()
         await asyncio.gather(*unfinished, return_exceptions=True)
+
+
+def _with_reserve(limits: PortLimits) -> PortLimits:
+    factor = 1 + RESERVE_SHARE
+    return replace(
+        limits,
+        connection_operations_max=ceil(factor * limits.connection_operations_max),
+        connection_bytes_max=ceil(factor * limits.connection_bytes_max),
+        node_operations_max=ceil(factor * limits.node_operations_max),
+        node_bytes_max=ceil(factor * limits.node_bytes_max),
+    )
 
 
 def internal_error(what: str, error: BaseException) -> Refused:

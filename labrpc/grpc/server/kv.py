@@ -13,14 +13,18 @@ from urllib.parse import unquote
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from labrpc.admission.queue import AdmissionQueue, Ticket
+from labrpc.calls import NORMAL, Caller
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.in_flight import (
+    RETRY_SECONDS,
     ConnectionInFlight,
     PortClosing,
     PortInFlight,
     internal_error,
 )
+from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission, Workload
 from labrpc.grpc.tls import certificate_names
 from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -29,9 +33,13 @@ DEADLINE_MARGIN_SECONDS: Final = 0.1
 
 This leaves time to report whether the operation may have been applied.
 """
+BUSY_MARGIN_SHARE: Final = 0.4
+"""A node at its limit keeps only this share of the margin, because a timeout wastes its work."""
 KV_SERVICE = kv.DESCRIPTOR.services_by_name["Kv"].full_name
 ERROR_TYPE: Final = "shardkv-error-type"
 """The trailing metadata key that holds the stable name of an error."""
+RETRY_PUSHBACK: Final = "grpc-retry-pushback-ms"
+"""The trailing metadata key that tells gRPC's retry policies how long to wait."""
 _DEFAULT_ERROR_TYPES: Final = {
     grpc.StatusCode.INVALID_ARGUMENT: "bad-request",
     grpc.StatusCode.RESOURCE_EXHAUSTED: "overloaded",
@@ -49,6 +57,8 @@ _OPTION_FIELDS: Final = {
 """Safety options that a client may mistakenly send as metadata, and the field for each."""
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
+Failure = tuple[grpc.StatusCode, str, tuple[tuple[str, str], ...]]
+"""The status code, message and trailing metadata of a failed call."""
 Reply = TypeVar("Reply")
 
 
@@ -59,6 +69,13 @@ class KvMethod(NamedTuple):
     is_read: bool = False
     is_long_running: bool = False  # The caller's permissions may change while it runs.
     is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
+    is_control: bool = False  # Never waits for admission. Streams do not wait either.
+
+    @property
+    def workload(self) -> Workload:
+        if self.is_long_running:
+            return Workload.SCANS
+        return Workload.READS if self.is_read else Workload.WRITES
 
 
 KV_METHODS: Final = {
@@ -79,12 +96,12 @@ KV_METHODS: Final = {
     "Expire": KvMethod("expire"),
     "Persist": KvMethod("persist"),
     "Remaining": KvMethod("remaining", is_read=True),
-    "Renew": KvMethod("renew"),
+    "Renew": KvMethod("renew", is_control=True),
     "PutFile": KvMethod("put_file", is_long_running=True),
     "GetFile": KvMethod("get_file", is_read=True, is_long_running=True),
     "Copies": KvMethod("copies", is_read=True),
     "Merge": KvMethod("merge"),
-    "Status": KvMethod("status", is_read=True, is_public=True),
+    "Status": KvMethod("status", is_read=True, is_public=True, is_control=True),
 }
 
 
@@ -193,18 +210,28 @@ class KvHandler(Protocol):
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
 
 
-def kv_service(kv_authorizer: KvAuthorizer, in_flight: PortInFlight) -> grpc.GenericRpcHandler:
+def kv_service(
+    kv_authorizer: KvAuthorizer, in_flight: PortInFlight, admission: KvAdmission | None = None
+) -> grpc.GenericRpcHandler:
     """Build the service for a gRPC server whose operations `in_flight` counts."""
-    handlers = {name: _Endpoint(name, kv_authorizer, in_flight).handler() for name in KV_METHODS}
+    admission = admission or KvAdmission(AdmissionHooks(), in_flight.connections)
+    handlers = {
+        name: _Endpoint(name, kv_authorizer, in_flight, admission).handler() for name in KV_METHODS
+    }
     return grpc.method_handlers_generic_handler(KV_SERVICE, handlers)
 
 
 class _Endpoint:
     """Serves the calls of one method."""
 
-    def __init__(self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight) -> None:
+    def __init__(
+        self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight, admission: KvAdmission
+    ) -> None:
         self._name, self._method = name, KV_METHODS[name]
         self._authorizer, self._in_flight = authorizer, in_flight
+        self._admission = admission
+        self._queue: AdmissionQueue = admission.queues[self._method.workload]
+        self._loop = asyncio.get_running_loop()
         self._declared = kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
         self._decode = getattr(kv, self._declared.input_type.name).FromString
 
@@ -220,6 +247,7 @@ class _Endpoint:
     ) -> Callable[[Any, Context], Awaitable[Reply]]:
         """Count a call's connection against the limit on clients while the call runs."""
         connections, is_client = self._in_flight.connections, not self._method.is_public
+        is_stream = self._declared.client_streaming or self._declared.server_streaming
 
         async def handle_counted(request: Any, context: Context) -> Reply:
             peer = context.peer()
@@ -227,9 +255,13 @@ class _Endpoint:
                 connections.begin(peer, is_client=is_client)
             except Refused as refusal:
                 await _abort(context, refusal)
+            if is_stream:
+                connections.begin(peer, is_client=False)  # See `PortConnections.with_streams`.
             try:
                 return await handle(request, context)
             finally:
+                if is_stream:
+                    connections.end(peer, is_client=False)
                 connections.end(peer, is_client=is_client)
 
         return handle_counted
@@ -240,43 +272,31 @@ class _Endpoint:
         return self._authorizer.authorize(self._name, CallerInfo(context))
 
     async def _unary(self, raw: bytes, context: Context) -> bytes:
-        try:
-            request = self._decode(raw)
-        except DecodeError as error:
-            await _abort(context, error)
+        """Admit a call and execute it. Every error before `_execute` is definite."""
         left = context.time_remaining()  # None if the client set no deadline
         timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
-        if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
-            text = "the deadline passed before the request was started; it had no effect"
-            expired = Refused("DEADLINE_EXCEEDED", text)
-            expired.error_type = "unavailable"
-            await _abort(context, expired)
-        # Use one per call, because gRPC itself limits the calls on a connection.
-        usage = ConnectionInFlight()
+        expires = self._loop.time() + timeout
+        margin = min(DEADLINE_MARGIN_SECONDS, timeout / 2)
+        if self._queue.limit.is_engaged:
+            margin *= BUSY_MARGIN_SHARE
+        peer, size = context.peer(), len(raw)
+        ticket = None
         try:
-            self._in_flight.admit(usage, len(raw))
+            usage = self._reserve(peer, size, timeout)
+            if not self._method.is_control:
+                cost = 1 + size // self._admission.bytes_per_cost
+                caller = tuple.__new__(Caller, (peer, expires - margin, NORMAL, False))
+                ticket = self._queue.try_admit(cost, caller)
+                if ticket is None:
+                    ticket = await self._wait(context, usage, size, cost, caller.deadline)
         except PortClosing as stopping:
             await _abort(context, Unreachable(str(stopping)))
         except Refused as refusal:
             await _abort(context, refusal)
-        loop = asyncio.get_running_loop()
-        outcome: asyncio.Future[bytes] = loop.create_future()
 
-        async def job() -> None:
-            """Execute the operation in a task that continues if the client disconnects."""
-            try:
-                handler = await self._authorize(context)
-                seconds = max(timeout - DEADLINE_MARGIN_SECONDS, timeout / 2)
-                reply = await getattr(handler, self._method.handler)(request, seconds)
-                _resolve(outcome, reply.SerializeToString())
-            except Exception as error:
-                _resolve(outcome, error)
-            finally:
-                self._in_flight.release(usage, len(raw))
-                outcome.cancel()  # no effect if it is already resolved
-
-        self._in_flight.start(job())
-        timer = loop.call_later(timeout, _expire, outcome)
+        outcome: asyncio.Future[bytes] = self._loop.create_future()
+        self._in_flight.start(self._execute(raw, context, usage, ticket, expires - margin, outcome))
+        timer = self._loop.call_at(expires, _expire, outcome)
         try:
             return await outcome
         except TimeoutError:
@@ -285,6 +305,80 @@ class _Endpoint:
             await _abort(context, error)
         finally:
             timer.cancel()
+
+    def _reserve(self, peer: str, size: int, timeout: float) -> ConnectionInFlight:
+        """Count a call against the port's limits, or raise `Refused` or `PortClosing`."""
+        if timeout <= 0:
+            self._admission.record_expired(peer)
+            raise _expired_error()
+        # Use one per call, because gRPC itself limits the calls on a connection.
+        usage = ConnectionInFlight()
+        try:
+            self._in_flight.admit(usage, size, self._method.is_control)
+        except Refused as refusal:
+            self._admission.record_overloaded(peer)
+            refusal.retry_seconds = RETRY_SECONDS
+            raise
+        if self._method.is_control and not self._method.is_public:
+            self._admission.guard.record_control_call(peer)
+        return usage
+
+    async def _wait(
+        self, context: Context, usage: ConnectionInFlight, size: int, cost: int, deadline: float
+    ) -> Ticket:
+        """Wait for admission. If the call is not going to run, release its `usage`."""
+        try:
+            if hasattr(context, "cancel_with_client"):  # `grpc.aio` does so without being asked.
+                context.cancel_with_client()
+            ticket = await self._admission.wait(self._queue, cost, context.peer(), deadline)
+            if self._in_flight.closing:
+                self._queue.discard(ticket)
+                raise PortClosing
+        except BaseException:
+            self._in_flight.release(usage, size)
+            raise
+        return ticket
+
+    async def _execute(
+        self,
+        raw: bytes,
+        context: Context,
+        usage: ConnectionInFlight,
+        ticket: Ticket | None,
+        deadline: float,
+        outcome: asyncio.Future[bytes],
+    ) -> None:
+        """Execute the operation in a task that continues if the client disconnects."""
+        peer = context.peer()
+        # The time that it takes to refuse a call, as for a wrong password, is not due to the load.
+        is_measured = False
+        try:
+            request = self._decode(raw)
+            handler = await self._authorize(context)
+            is_measured = True
+            seconds = deadline - self._loop.time()
+            if seconds <= 0 or outcome.done():
+                self._admission.record_expired(peer)
+                _resolve(outcome, _expired_error())
+                return
+            reply = await getattr(handler, self._method.handler)(request, seconds)
+            _resolve(outcome, reply.SerializeToString())
+            self._admission.guard.record_success(peer)
+        except Exception as error:
+            was_shed = isinstance(error, RpcError) and error.retry_seconds > 0
+            if was_shed or self._loop.time() >= deadline:
+                self._admission.guard.record_waste(peer)
+            if isinstance(error, Unreachable | Unknown):
+                # Timeouts of a group without a quorum must not throttle the calls to other groups.
+                is_measured = self._admission.lag.is_lagging()
+            _resolve(outcome, error)
+        finally:
+            self._in_flight.release(usage, len(raw))
+            if ticket is not None and is_measured:
+                self._queue.release(ticket)
+            elif ticket is not None:
+                self._queue.discard(ticket)
+            outcome.cancel()  # no effect if it is already resolved
 
     async def _stream(self, raw: bytes, context: Context) -> None:
         try:
@@ -333,6 +427,13 @@ async def _transfer_timeout(size: int, what: str) -> AsyncIterator[None]:
         ) from None
 
 
+def _expired_error() -> Refused:
+    text = "the deadline passed before the request was started; this attempt had no effect"
+    expired = Refused("DEADLINE_EXCEEDED", text)
+    expired.error_type = "unavailable"
+    return expired
+
+
 def _expire(outcome: asyncio.Future[bytes]) -> None:
     _resolve(outcome, TimeoutError())
 
@@ -359,10 +460,17 @@ def _check_metadata(context: Context) -> None:
 
 async def _abort(context: Context, error: Exception) -> NoReturn:
     """Fail the call with the status code, message and stable name of an error."""
+    await context.abort(*failure_of(error))
+
+
+def failure_of(error: Exception) -> Failure:
     code, text = _to_status(error)
     name = error.error_type if isinstance(error, RpcError) else ""
     name = name or _DEFAULT_ERROR_TYPES.get(code, "unavailable")
-    await context.abort(code, text, ((ERROR_TYPE, name),))
+    metadata = [(ERROR_TYPE, name)]
+    if isinstance(error, RpcError) and error.retry_seconds:
+        metadata.append((RETRY_PUSHBACK, str(round(error.retry_seconds * 1000))))
+    return code, text, tuple(metadata)
 
 
 def _to_status(error: Exception) -> tuple[grpc.StatusCode, str]:

@@ -17,9 +17,13 @@ from labrpc.grpc.server import reflection
 from labrpc.grpc.server.authorization import Authorizer
 from labrpc.grpc.server.in_flight import PortInFlight
 from labrpc.grpc.server.kv import KV_SERVICE, KvAuthorizer, kv_service
+from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
+from labrpc.grpc.server.kv_screen import KvScreen
 from labrpc.grpc.server.servicers import WireServices
+from labrpc.grpc.server.suspended_sockets import SuspendedSockets
 from labrpc.grpc.tls import Tls, open_port
 from labrpc.limits import STREAMS_PER_CONNECTION_MAX, PortLimits
+from labrpc.system.tcp import can_suspend_input
 from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandler
 
 _SERVICES: Final = tuple(
@@ -77,10 +81,11 @@ class GrpcServer:
         """Counts the calls in flight against the port's limits."""
         self._wire = WireServices(identity, self.in_flight, tls, authorizer, book)
         self._kv: KvAuthorizer | None = None
+        self._admission: KvAdmission | None = None
         self._health = health.aio.HealthServicer()
         self._is_serving = True
         self._server: grpc.aio.Server | None = None
-        self._idle_closer: asyncio.Task[None] | None = None
+        self._connection_watcher: asyncio.Task[None] | None = None
         self._slow_path_warning = ""
 
     def serve(self, method: str, handler: CallHandler) -> None:
@@ -107,10 +112,11 @@ class GrpcServer:
         """See `WireServices.check_feeds`."""
         self._wire.check_feeds()
 
-    def serve_kv(self, kv_authorizer: KvAuthorizer) -> None:
+    def serve_kv(self, kv_authorizer: KvAuthorizer, hooks: AdmissionHooks | None = None) -> None:
         """Enable the typed service of `kv.proto`. This must be called before `start`."""
         assert self._server is None, "services must be added before the port opens"
         self._kv = kv_authorizer
+        self._admission = KvAdmission(hooks or AdmissionHooks(), self.in_flight.connections)
 
     @property
     def operations(self) -> int:
@@ -161,7 +167,9 @@ class GrpcServer:
         server = await self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
         if self._kv is not None:
-            server.add_generic_rpc_handlers((kv_service(self._kv, self.in_flight),))
+            server.add_generic_rpc_handlers(
+                (kv_service(self._kv, self.in_flight, self._admission),)
+            )
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         server.add_generic_rpc_handlers(reflection.handlers(self._services))
         try:
@@ -174,7 +182,7 @@ class GrpcServer:
         await server.start()
         self._server = server
         if (host := addresses.host_of(self._bind)) is not None:
-            self._idle_closer = asyncio.create_task(self._close_idle_connections(host, bound))
+            self._connection_watcher = asyncio.create_task(self._watch_connections(host, bound))
         return self.address
 
     async def _open_port(self, server: grpc.aio.Server) -> int:
@@ -198,12 +206,15 @@ class GrpcServer:
 
         Only typed calls are numerous: peers and Python clients each keep one stream open.
         """
-        settings = (*options.server(self._limits), *self._idle_options)
+        settings = (
+            *options.server(self._limits, is_typed=self._kv is not None),
+            *self._idle_options,
+        )
         limits = self._limits
         calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
-        if self._kv is not None:
+        if self._admission is not None:
             try:
-                return await _batching_server(settings, calls_max)
+                return await _batching_server(settings, calls_max, KvScreen(self._admission))
             except _NoBatching as reason:
                 self._slow_path_warning = (
                     f"typed gRPC calls are slower because {reason}; "
@@ -212,13 +223,16 @@ class GrpcServer:
                 log.warning("%s", self._slow_path_warning, exc_info=reason.__cause__)
         return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
 
-    async def _close_idle_connections(self, host: str, bound: int) -> None:
+    async def _watch_connections(self, host: str, bound: int) -> None:
         try:
             sockets = await AcceptedSockets.of_port(host, bound)
         except OSError as error:
             log.warning("%s: idle connections will not be closed: %s", self._bind, error)
-        else:
-            await self.in_flight.connections.close_idle(sockets)
+            return
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.in_flight.connections.close_idle(sockets))
+            if self._admission is not None and can_suspend_input():
+                tasks.create_task(self._admission.guard.run(SuspendedSockets(sockets)))
 
     async def _open_direct(self, bound: int) -> None:
         """Open a port for direct connections if possible. The server also works without one."""
@@ -252,8 +266,9 @@ class GrpcServer:
     async def close(self, grace: float) -> None:
         """Stop accepting calls, give running ones `grace` seconds to finish, and close the port."""
         self.in_flight.close()  # before the first await, so that no new call can start
-        if self._idle_closer is not None:
-            self._idle_closer.cancel()
+        if self._connection_watcher is not None:
+            self._connection_watcher.cancel()
+            await asyncio.wait([self._connection_watcher])  # It uses the listening sockets.
         await self._health.enter_graceful_shutdown()
         await self.in_flight.drain(grace)
         await self._wire.close(grace)
@@ -262,15 +277,15 @@ class GrpcServer:
         if self._server is not None:
             await self._server.stop(_STOP_GRACE_SECONDS)
             self._server = None
-        if self._idle_closer is not None:
-            await asyncio.wait([self._idle_closer])
 
 
 class _NoBatching(Exception):
     """The installed grpcio cannot run `BatchingServer`. The message says why."""
 
 
-async def _batching_server(settings: options.Options, calls_max: int) -> grpc.aio.Server:
+async def _batching_server(
+    settings: options.Options, calls_max: int, screen: KvScreen
+) -> grpc.aio.Server:
     """Return a `BatchingServer`, or raise `_NoBatching`."""
     release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
     if release > BATCHING_GRPCIO_MAX:
@@ -286,7 +301,7 @@ async def _batching_server(settings: options.Options, calls_max: int) -> grpc.ai
         async with asyncio.timeout(_TRIAL_SECONDS):
             await trial.start()
             await trial.stop(None)
-        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
+        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max, screen=screen)
     except Exception as error:
         raise _NoBatching(
             f"the fast server does not work with grpcio {grpc.__version__} ({error!r:.200})"

@@ -29,7 +29,7 @@ class ServerCall:
     """Runs a `grpc.aio` handler, and implements the required subset of `ServicerContext`.
 
     As in `grpc.aio`, a streaming handler is cancelled when its client disconnects. A unary handler
-    runs to its end instead, which saves one event per call.
+    runs to its end instead, which saves one event per call, unless it calls `cancel_with_client`.
 
     A call whose messages are raw bytes is also a `MessageStream`, which needs no task switch to
     receive or send a message.
@@ -37,12 +37,15 @@ class ServerCall:
     Args:
         event: The event that announced the call.
         on_release: Called once the handler has ended and gRPC has completed every operation.
+
+    Attributes:
+        was_abandoned: Whether the call ended before its request could be read.
     """
 
     __slots__ = (
         "_auth_context", "_call", "_deadline", "_handler", "_has_failed", "_headers_sent",
-        "_is_sending", "_is_unary", "_metadata", "_on_release", "_peer", "_pending", "_sent",
-        "_status_sent", "_task",
+        "_is_sending", "_is_watched", "_metadata", "_on_release", "_peer", "_pending", "_sent",
+        "_status_sent", "_task", "was_abandoned",
     )  # fmt: skip
 
     def __init__(self, event: Any, on_release: Callable[["ServerCall"], None]) -> None:
@@ -55,7 +58,7 @@ class ServerCall:
         self._pending = 0  # the batches of operations that gRPC has not completed
         self._sent: asyncio.Event | None = None  # wakes the writers that wait for a send
         self._is_sending = self._has_failed = False
-        self._is_unary = True
+        self._is_watched = self.was_abandoned = False
         self._headers_sent = self._status_sent = False
         self._peer: str | None = None
         self._auth_context: Mapping[str, Sequence[bytes]] | None = None
@@ -66,17 +69,16 @@ class ServerCall:
         """Receive the request, if the method takes a single one, and run the handler."""
         self._handler = handler
         if handler.unary_unary is None:
-            self._is_unary = False
             self._cache_identity()
-            self._submit([cygrpc.ReceiveCloseOnServerOperation(0)], self._on_close)
+            self.cancel_with_client()
         if handler.request_streaming:
             self._spawn(self._requests())
         else:
             self._submit([cygrpc.ReceiveMessageOperation(0)], self._on_request)
 
-    def reject(self, code: grpc.StatusCode, details: str) -> None:
+    def reject(self, code: grpc.StatusCode, details: str, metadata: Metadata = ()) -> None:
         """Fail the call without running a handler."""
-        self._send_status(code.value[0], details)
+        self._send_status(code.value[0], details, metadata)
 
     def cancel(self) -> None:
         """Cancel the handler, if it is running."""
@@ -84,6 +86,11 @@ class ServerCall:
             self._task.cancel()
 
     # The handler's interface
+
+    def cancel_with_client(self) -> None:
+        """Cancel the handler if the client cancels the call, disconnects or times out."""
+        self._is_watched = True
+        self._submit([cygrpc.ReceiveCloseOnServerOperation(0)], self._on_close)
 
     async def read(self) -> Any:
         """Return the next request, or `grpc.aio.EOF` after the last one."""
@@ -190,6 +197,7 @@ class ServerCall:
     def _on_request(self, event: Any) -> None:
         message = event.batch_operations[0].message()
         if message is None:
+            self.was_abandoned = True
             self.reject(grpc.StatusCode.INTERNAL, "the call ended without a request message")
         else:
             self._spawn(message)
@@ -273,7 +281,7 @@ class ServerCall:
         operations = self._with_headers(
             *message, cygrpc.SendStatusFromServerOperation(metadata, code, text, 0)
         )
-        if self._is_unary:
+        if not self._is_watched:
             operations.append(cygrpc.ReceiveCloseOnServerOperation(0))
         self._submit(operations, None)
         self._status_sent = True

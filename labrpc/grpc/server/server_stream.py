@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import grpc.aio
 
-from labrpc.calls import CALLER, NORMAL, Caller
+from labrpc.calls import CALLER, CONTROL, NORMAL, Caller
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import run_then_cancel
@@ -127,6 +127,7 @@ class ServerStream:
         method, body = request.method, request.body  # each access makes a copy
         handler = self._handlers.get(method) or self._peer_handlers.get(method)
         size = len(body)
+        is_control = request.priority == CONTROL or method in self._in_flight.control_methods
         try:
             if handler is None:
                 raise Refused("UNIMPLEMENTED", f"unknown method {method[:METHOD_BYTES_MAX]!r}")
@@ -135,7 +136,7 @@ class ServerStream:
             policy = self.policy
             if policy is not None:
                 handler = policy.authorize_call(method, body, handler)
-            self._in_flight.admit(self._usage, size)
+            self._in_flight.admit(self._usage, size, is_control)
         except PortClosing as stopping:
             fields: ResponseFields = {"id": request.id, "stopping": True, "message": str(stopping)}
             self._queue(fields, None)
@@ -143,7 +144,7 @@ class ServerStream:
         except Refused as refusal:
             self._queue(_error_response(request.id, refusal), None)
             return
-        self._in_flight.start(self._execute(handler, policy, request, body, size))
+        self._in_flight.start(self._execute(handler, policy, request, body, size, is_control))
 
     async def _execute(
         self,
@@ -152,6 +153,7 @@ class ServerStream:
         request: wire.Request,
         payload: bytes,
         size: int,
+        is_control: bool,
     ) -> None:
         """Execute one request in its own task, which continues if the caller disconnects.
 
@@ -176,7 +178,7 @@ class ServerStream:
                     raise ValueError(
                         f"invalid response: {type(body).__name__} of length {len(body)}"
                     )
-                self._in_flight.reserve_response(self._usage, len(body))
+                self._in_flight.reserve_response(self._usage, len(body), is_control)
                 size += len(body)
                 response: ResponseFields = {"id": request.id, "body": body}
             except Refused as refusal:

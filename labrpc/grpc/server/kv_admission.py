@@ -1,0 +1,85 @@
+"""Applies admission control (`labrpc/admission/`) to the unary calls of the typed service.
+
+A call that cannot start is held until shortly before its deadline, instead of being rejected at
+once. It occupies one of its connection's HTTP/2 streams meanwhile, so a client that retries without
+a pause still sends only one call per stream and timeout.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from labrpc.admission.control import AdmissionControl
+from labrpc.admission.loop_lag import LoopLag
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
+from labrpc.calls import Caller
+from labrpc.errors import Refused
+from labrpc.grpc.server.connections import PortConnections
+from labrpc.grpc.server.flood_guard import FloodGuard
+from labrpc.limits import BODY_BYTES_MAX
+
+
+class Workload(Enum):
+    """The calls that share a queue, because their latencies are comparable."""
+
+    READS = auto()
+    WRITES = auto()
+    SCANS = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionHooks:
+    """What the typed service shares with the other interfaces of its process."""
+
+    control: AdmissionControl = field(default_factory=AdmissionControl)
+    count_rejected: Callable[[str], None] = lambda reason: None
+    """Counts one call as "overloaded" or "expired"."""
+    bytes_per_cost: int = BODY_BYTES_MAX
+    """This much of a request counts as one more operation."""
+
+
+class KvAdmission:
+    """The queues of one port. Each connection is one source."""
+
+    def __init__(self, hooks: AdmissionHooks, connections: PortConnections) -> None:
+        self.queues = {workload: hooks.control.new_queue() for workload in Workload}
+        self.lag = LoopLag()
+        self.guard = FloodGuard(connections, self.lag.is_lagging)
+        self.bytes_per_cost = hooks.bytes_per_cost
+        self._count_rejected = hooks.count_rejected
+
+    async def wait(self, queue: AdmissionQueue, cost: int, peer: str, deadline: float) -> Ticket:
+        """Wait after `try_admit` has failed. Return a ticket, or raise `Refused`."""
+        self.guard.begin_wait(peer)
+        try:
+            ticket = await queue.wait(cost, Caller(peer, deadline))
+        except asyncio.CancelledError:
+            self.record_expired(peer)
+            raise
+        finally:
+            self.guard.end_wait(peer)
+        if ticket is None:
+            self.record_overloaded(peer)
+            await asyncio.sleep(min(deadline - asyncio.get_running_loop().time(), PRESSURE_SECONDS))
+            raise overloaded_error(queue.retry_seconds)
+        return ticket
+
+    def record_overloaded(self, peer: str) -> None:
+        self._count_rejected("overloaded")
+        self.guard.record_waste(peer)
+
+    def record_expired(self, peer: str | None) -> None:
+        """Record a call whose caller gave up before it started. Its peer may be unknown."""
+        self._count_rejected("expired")
+        self.guard.record_waste(peer)
+
+
+def overloaded_error(retry_seconds: float) -> Refused:
+    # The call may be the retry of a write that was applied, so the text speaks only of the attempt.
+    refusal = Refused(
+        "RESOURCE_EXHAUSTED",
+        f"the node is overloaded, and this attempt had no effect; retry in {retry_seconds:.1f} s",
+    )
+    refusal.retry_seconds = retry_seconds
+    return refusal
