@@ -202,6 +202,7 @@ class _GatewayCollector(Collector):
 
     def collect(self) -> Iterator[Family]:
         gateway, accounts = self._gateway, self._gateway.accounts
+        control = gateway.admission.control
         for name, text, value in (
             (
                 "ready",
@@ -216,6 +217,8 @@ class _GatewayCollector(Collector):
             ),
             ("accounts", "Number of open cluster clients, one per credential.", len(accounts)),
             ("request_bytes", "Total size in bytes of the requests in flight.", gateway.held_bytes),
+            ("shedding", "1 if the gateway is shedding load, otherwise 0.", control.is_shedding),
+            ("queue_seconds", "Current queueing delay, in seconds.", control.queue_seconds),
         ):
             yield GaugeMetricFamily(f"shardkv_redis_{name}", text, value)
         yield CounterMetricFamily(
@@ -226,6 +229,12 @@ class _GatewayCollector(Collector):
         for name, text, label, counts in (
             ("commands", "Total number of commands started.", "command", gateway.commands),
             ("errors", "Total number of error replies, by error code.", "error", gateway.errors),
+            (
+                "rejected",
+                "Total number of commands and new connections that were shed, by reason.",
+                "reason",
+                gateway.admission.rejected,
+            ),
             (
                 "logins",
                 "Total number of AUTH and HELLO AUTH attempts, by outcome.",

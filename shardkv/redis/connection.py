@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
 from labrpc.grpc.direct.tls_port import has_certificate
@@ -36,6 +37,7 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
+from shardkv.redis.admission import Turns
 from shardkv.redis.commands.blocking import KINDS, can_block
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.replies import (
@@ -52,7 +54,7 @@ from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClo
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading_reply
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS, check_permissions
-from shardkv.redis.outages import Deadline, Disconnect, is_outage, waits_for_store
+from shardkv.redis.outages import Deadline, Disconnect, is_outage, retry_pause, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import (
     SUBSCRIPTIONS,
@@ -127,6 +129,9 @@ class ReplySlot:
 class Connection(asyncio.Protocol):
     """One client connection: its settings, its user and how it closes.
 
+    Args:
+        waited: For how long the first request has waited for the connection to be accepted.
+
     Attributes:
         name: The name set by CLIENT SETNAME.
         library: The library name and version set by CLIENT SETINFO.
@@ -139,7 +144,7 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport  # Set by `connection_made`, before any other call.
 
-    def __init__(self, gateway: Gateway) -> None:
+    def __init__(self, gateway: Gateway, waited: float = 0.0) -> None:
         self.gateway = gateway
         self.id = 0
         self.user: Account | None = None
@@ -151,6 +156,7 @@ class Connection(asyncio.Protocol):
         self.protocol = 2
         self.replies_to_skip = 0
         self.connected_at = self._last_read_at = gateway.timer()
+        self._input_age = waited
         self.phase = Phase.OPEN  # Only `advance` changes it.
         self._lingering: LingeringClose | None = None
         self.flow, self.replies = FlowControl(self), ReplyQueue(self)
@@ -179,6 +185,7 @@ class Connection(asyncio.Protocol):
         """
         self._abandon_if_timed_out()
         self.advance(Trigger.LOST)
+        self.gateway.connections_vacated += not self.phase.is_aborted
         if self._lingering is not None:
             self._lingering.cancel()
         self.flow.cancel_stall_timer()
@@ -195,11 +202,18 @@ class Connection(asyncio.Protocol):
 
     def _abandon_if_timed_out(self) -> None:
         """Send nothing more for a client that closes because it has waited too long for a reply."""
-        if self.phase.is_eof or not self.replies.slots:
+        turns = self.dispatcher.turns
+        if self.phase.is_eof or not (self.replies.slots or turns.waiting):
             return
-        oldest = self.replies.slots[0]
-        waited = self.gateway.timer() - max(oldest.started_at, self._last_read_at)
-        if oldest.protocol and waited >= GAVE_UP_SECONDS:
+        since = max(self.replies.sent_at, self._last_read_at)  # Includes the wait for admission.
+        if self.replies.slots:
+            oldest = self.replies.slots[0]
+            expects_reply = bool(oldest.protocol)
+            since = min(since, max(oldest.started_at, self._last_read_at))
+        else:
+            expects_reply = not self.replies_to_skip
+        if expects_reply and self.gateway.timer() - since >= GAVE_UP_SECONDS:
+            turns.record_timeout()
             self._withdraw_commands()
 
     def _withdraw_commands(self) -> None:
@@ -243,6 +257,7 @@ class Connection(asyncio.Protocol):
         self.close_after_replies()
         self.flow.cancel_stall_timer()
         self.flow.add_buffered_bytes(-self.flow.buffered_bytes)
+        self.dispatcher.turns.discard_running()
         self.dispatcher.transaction.clear()
         if self.dispatcher.task is not None:
             self.dispatcher.task.cancel()
@@ -270,6 +285,7 @@ class Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self.flow.is_write_paused = True
         self.flow.drained.clear()
+        self.dispatcher.turns.discard_running()
         self.flow.update()
 
     def resume_writing(self) -> None:
@@ -282,7 +298,8 @@ class Connection(asyncio.Protocol):
             if self._lingering is not None:
                 self._lingering.has_input = True
             return
-        self._last_read_at = self.gateway.timer()
+        self._last_read_at = self.gateway.timer() - self._input_age
+        self._input_age = 0.0
         if not self.dispatcher.try_without_queue(data):
             self.flow.receive(data)
             self.dispatcher.process_requests()
@@ -368,6 +385,7 @@ class Connection(asyncio.Protocol):
 
     def close_after_replies(self) -> None:
         self.advance(Trigger.CLOSE)
+        self.dispatcher.turns.cancel_wait()
         self.flow.requests.clear()
         self.flow.unparsed.clear()
 
@@ -530,6 +548,7 @@ class ReplyQueue:
         self.slots: deque[ReplySlot] = deque()
         self.window = 16 * IN_FLIGHT_MIN  # No request starts while there are this many slots.
         self.is_flush_scheduled = False
+        self.sent_at = 0.0
 
     def reserve(self) -> ReplySlot:
         slot = ReplySlot(self._conn.protocol, self._gateway.timer())
@@ -576,6 +595,10 @@ class ReplyQueue:
             # Time spent blocked on a key does not count as latency.
             if started_at := slots.popleft().started_at:
                 observe(now - started_at)
+        if ready:
+            self.sent_at = now
+            if (turns := self._conn.dispatcher.turns).running:
+                turns.release_finished()
         transport, phase = self._conn.transport, self._conn.phase
         if phase.is_disconnected or phase.is_lingering or transport.is_closing():
             return
@@ -603,6 +626,19 @@ class Dispatcher:
         self.is_blocked = False  # `task` is waiting for a key.
         self.transaction = TransactionState(conn.gateway)
         self.last_command = "NULL"
+        self._admission = conn.gateway.admission
+        self.turns = Turns(self._admission, self)
+
+    def identity(self) -> object:
+        return self._conn.address.rpartition(b":")[0], self._conn.user
+
+    def reject_next(self, error: Overloaded, *, disconnect: bool) -> None:
+        """Fail the first queued request, which has not been admitted in time."""
+        if disconnect:
+            self._conn.disconnect(error)
+        else:
+            self._flow.requests.popleft()
+            self._replies.add(error_reply_for(error))
 
     def try_without_queue(self, data: bytes) -> bool:
         """Start `data` if it is exactly one plain GET or SET and the connection is idle.
@@ -619,7 +655,16 @@ class Dispatcher:
         if words is None:
             return False
         name = PLAIN[words[0], len(words)]
-        if not self._try_plain_get_or_set(name, words):
+        admission = self._admission
+        queue = admission.reads if name == "get" else admission.writes
+        if admission.unsampled and not (queue.limit.is_engaged or queue.queued):
+            admission.unsampled -= 1
+            is_started = self._try_plain_get_or_set(name, words)
+        else:
+            has_turn = self.turns.try_begin_lone(queue, len(data))
+            is_started = has_turn and self._try_plain_get_or_set(name, words)
+            self.turns.end(self._replies.slots[0] if is_started else None)
+        if not is_started:
             return False
         self.last_command = name
         self._gateway.commands[name] += 1
@@ -646,15 +691,12 @@ class Dispatcher:
                 replies.flush()
                 if flow.is_write_paused or len(replies.slots) >= replies.window:
                     break
-            words = waiting[0]
-            if not words:
+            if not waiting[0]:
                 conn.advance(Trigger.BAD_INPUT)
                 replies.add_last(flow.protocol_error)
                 break
-            if not self._dispatch(words):
+            if not self._take_turn():
                 break
-            if waiting and waiting[0] is words:
-                waiting.popleft()
         if not waiting and flow.buffered_bytes:
             flow.count_only_unparsed()
         if conn.phase.is_eof and not (waiting or flow.is_backlogged):
@@ -663,6 +705,39 @@ class Dispatcher:
         flow.update()
         if conn.phase.is_disconnected and conn.phase.is_closing and self.task is None:
             conn.release()
+
+    def _take_turn(self) -> bool:
+        """Start the requests that one admission covers. Return False if the next one must wait."""
+        waiting, slots = self._flow.requests, self._replies.slots
+        queue = self._admission.queue_for(waiting[0], in_multi=self.transaction.queue is not None)
+        if queue is None or self._conn.user is None:
+            return self._start_requests(1)
+        allowed = self.turns.begin(queue, waiting[0])
+        if not allowed:
+            return False
+        before = len(slots)
+        has_started = self._start_requests(1)
+        if len(slots) <= before or slots[-1].data is not None:  # Nothing was sent to the store.
+            self.turns.end(None)
+            return has_started
+        # A command is in flight now, so no blocking command or other task can join the turn.
+        has_started = self._start_requests(min(allowed - 1, self._replies.window - len(slots)))
+        started = max(1, len(slots) - before)
+        last = next((slot for slot in islice(reversed(slots), started) if slot.data is None), None)
+        self.turns.end(last, started)
+        return has_started
+
+    def _start_requests(self, count: int) -> bool:
+        """Start at most `count` requests. Return False if an earlier request must finish first."""
+        waiting = self._flow.requests
+        for _ in range(count):
+            if self.task is not None or not waiting or not (words := waiting[0]):
+                break
+            if not self._dispatch(words):
+                return False
+            if waiting and waiting[0] is words:
+                waiting.popleft()
+        return True
 
     def _dispatch(self, words: list[bytes]) -> bool:
         """Start a request. Return False if an earlier request must finish first."""
@@ -874,7 +949,8 @@ class Dispatcher:
         except Exception as error:
             waits = waits_for_store([call])
             if isinstance(error, SLOW_PATH_ERRORS) or (waits and is_outage(error)):
-                self._start_slow_path(slot, call, name)
+                pause = retry_pause(error) if isinstance(error, Overloaded) else 0.0
+                self._start_slow_path(slot, call, name, pause)
                 return
             if waits and isinstance(error, OutcomeUnknown | Disconnect):
                 self._conn.disconnect(error)
@@ -890,14 +966,20 @@ class Dispatcher:
             self._replies.is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self.process_requests)
 
-    def _start_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
+    def _start_slow_path(self, slot: ReplySlot, call: Call, name: bytes, pause: float) -> None:
         if not self._conn.phase.is_aborted:
-            task = slot.work = asyncio.ensure_future(self._retry_on_slow_path(slot, call, name))
+            task = slot.work = asyncio.ensure_future(
+                self._retry_on_slow_path(slot, call, name, pause)
+            )
             self._gateway.tasks.add(task)
             task.add_done_callback(self._gateway.tasks.discard)
 
-    async def _retry_on_slow_path(self, slot: ReplySlot, call: Call, name: bytes) -> None:
+    async def _retry_on_slow_path(
+        self, slot: ReplySlot, call: Call, name: bytes, pause: float
+    ) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
+        if pause:
+            await asyncio.sleep(pause)
         await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
         self._release_key(name)
         self.process_requests()

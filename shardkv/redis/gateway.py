@@ -15,6 +15,7 @@ from shardkv.access.tokens import Credential
 from shardkv.limits import MIB
 from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Accounts, Peer, Store, StoreSession
+from shardkv.redis.admission import GatewayAdmission
 from shardkv.redis.store_client import StoreClient
 
 CONNECTIONS_MAX: Final = 2_000
@@ -36,6 +37,7 @@ class Gateway:
     Attributes:
         connections: The open connections by client ID.
         tasks: Background tasks, other than each connection's own task.
+        connections_vacated: Connections closed after their last reply. The acceptor resets it.
         commands: The number of commands started, by name.
         errors: The number of error replies, by error code.
         queued_bytes: The size of the commands queued after MULTI on all connections.
@@ -48,8 +50,10 @@ class Gateway:
         self.clock = clock
         self.timer = time.monotonic
         self.accounts = Accounts(store, clock, rng, asyncio.to_thread, scripts=scripts)
+        self.admission = GatewayAdmission()
         self.connections: dict[int, Peer] = {}
         self.connections_made = 0
+        self.connections_vacated = 0
         self.connections_refused = 0
         self.commands: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()

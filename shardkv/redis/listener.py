@@ -13,12 +13,13 @@ from typing import Final
 
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.grpc.addresses import listen_when_free
-from labrpc.grpc.direct.tls_port import TlsPort
+from labrpc.listener import Listener
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Unavailable
+from shardkv.redis.acceptor import Acceptor
 from shardkv.redis.accounts import Accounts, Store
-from shardkv.redis.connection import Connection
+from shardkv.redis.disconnects import GAVE_UP_SECONDS
 from shardkv.redis.gateway import CONNECTIONS_MAX, Gateway, NoAuthStore
 from shardkv.redis.store_client import StoreClient
 
@@ -44,7 +45,7 @@ async def serving(
     Clients get `LOADING` errors until the cluster is reachable.
 
     Args:
-        port: Without TLS, 0 picks a free port, which `Gateway.port` reports.
+        port: 0 picks a free port, which `Gateway.port` reports.
         scripts: Whether clients may run Lua scripts.
 
     Raises:
@@ -54,10 +55,13 @@ async def serving(
     store = store if isinstance(store, Store) else NoAuthStore(store)
     gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
     address = Address(f"{host}:{port}")
+    acceptor = Acceptor(gateway, tls)
+    listener = Listener(acceptor, pending_max=CONNECTIONS_MAX, half_close_seconds=GAVE_UP_SECONDS)
     try:
-        server = await listen_when_free(address, lambda: _listen(gateway, host, port, tls))
+        await listen_when_free(address, lambda: listener.open(host, port, backlog=BACKLOG))
     except OSError as error:
         raise listen_error(address, error) from error
+    gateway.port = listener.sockets[0].getsockname()[1]
     accounts = gateway.accounts
     try:
         await accounts.check_cluster()
@@ -70,25 +74,12 @@ async def serving(
         gateway.tasks.add(asyncio.ensure_future(_poll_cluster(accounts)))
         yield gateway
     finally:
-        server.close()
+        listener.close()
+        await acceptor.close()
         for connection in [*gateway.connections.values()]:
             connection.abort()
         await cancel_and_wait(*gateway.tasks)
         await accounts.close()
-
-
-async def _listen(
-    gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None
-) -> asyncio.AbstractServer | TlsPort:
-    if tls is None:
-        loop = asyncio.get_running_loop()
-        server = await loop.create_server(lambda: Connection(gateway), host, port, backlog=BACKLOG)
-        gateway.port = server.sockets[0].getsockname()[1]
-        return server
-    secured = TlsPort(lambda: Connection(gateway), tls, handshakes_max=CONNECTIONS_MAX)
-    await secured.open(host, port, backlog=BACKLOG)
-    gateway.port = port
-    return secured
 
 
 def listen_error(address: str, error: OSError) -> CannotListen:

@@ -11,7 +11,7 @@ command after a timeout or a lost connection, which would apply such a write twi
 gets an error reply (`errors.py`) before the client's own timeout expires.
 
 A request has one `Deadline`, from the moment at which it enters the slow path. A fast-path command
-needs none: it never queues in the gateway, so the timeout of its store calls bounds it, and the
+needs none: once admitted, it never queues, so the timeout of its store calls bounds it, and the
 store client reports whether it may have been applied. If it fails without effect and may wait, it
 moves to the slow path, where its `Deadline` starts. The commit of a fast-path `DEL` or `EXPIRE`
 does have one, because an RQ worker exits if it is disconnected during its heartbeat's `EXPIRE`.
@@ -33,6 +33,7 @@ OUTAGE_SECONDS: Final = 60.0
 GRACE_SECONDS: Final = 0.25
 """How long any other command waits beyond the timeout, so that its run can report the cause."""
 RETRY_SECONDS: Final = 0.25
+OVERLOAD_RETRY_SECONDS_MAX: Final = 4.0
 STORE_CALL_SECONDS: Final = 3600.0
 """The timeout of a waiting command's store calls. The caller cancels them when it gives up."""
 ATTEMPTS_MIN: Final = 4
@@ -106,6 +107,13 @@ def is_outage(error: Exception) -> bool:
     return is_temporary and not isinstance(error, ContentionTimeout)
 
 
+def retry_pause(error: Exception, previous: float = 0.0) -> float:
+    """Return the pause before a retry. It grows during overload, which retries would prolong."""
+    if not isinstance(error, Overloaded):
+        return RETRY_SECONDS
+    return max(RETRY_SECONDS, error.retry_seconds, min(2 * previous, OVERLOAD_RETRY_SECONDS_MAX))
+
+
 class Deadline:
     """Decides when one request gives up, and what its client is told.
 
@@ -134,6 +142,7 @@ class Deadline:
             Unavailable, OutcomeUnknown: Another request expired before, or after, a run served it.
         """
         why = "the store did not respond in time"
+        pause = 0.0
         try:
             async with asyncio.timeout(None) as scope:
                 if self._timeout is not None:
@@ -148,7 +157,8 @@ class Deadline:
                         if not (self.waits and is_outage(error)):
                             raise
                         why = str(error)
-                    await asyncio.sleep(RETRY_SECONDS)
+                        pause = retry_pause(error, pause)
+                    await asyncio.sleep(pause)
         except TimeoutError:
             raise self._expiry_error(why) from None
         finally:

@@ -264,6 +264,12 @@ def info(conn: Caller, args: Args) -> Reply:
             "keyspace_misses": gateway.accounts.lookups[False],
             "total_forks": 0,
         },
+        "Admission": {
+            "shedding_load": int(gateway.admission.control.is_shedding),
+            "queued_commands": gateway.admission.control.queued,
+            "queue_delay_ms": round(1000 * gateway.admission.control.queue_seconds),
+            **{f"rejected_{reason}": n for reason, n in gateway.admission.rejected.items()},
+        },
         "Replication": {"role": "master", "connected_slaves": 0},
         "CPU": cpu_fields(),
         "Cluster": {"cluster_enabled": 0},

@@ -17,7 +17,7 @@ from tests.support.redis_cluster import Client, World, run_with_gateways
 CONNECTIONS = 32
 COMMANDS = {"GET {k}%d": "v", "SET {k}%d v": "OK"}
 """Commands and their replies. The hash tag puts all keys into one group."""
-CALLS_MAX = {"GET": 26, "SET": 30}
+CALLS_MAX = {"GET": 26, "SET": 31}
 """Python calls in `shardkv/redis` for one command."""
 
 

@@ -1,0 +1,97 @@
+"""Decides which new connections the gateway takes from its listener, and how many.
+
+During a flood, the gateway takes only as many connections as keep it busy. Their commands then
+succeed in time, so their clients keep them open, and no work is spent on replacing them.
+"""
+
+import asyncio
+import logging
+import socket
+import ssl
+from functools import partial
+from typing import Final
+
+from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
+from labrpc.pending_connections import URGENT
+from shardkv.redis.admission import class_of_key
+from shardkv.redis.connection import Connection
+from shardkv.redis.gateway import CONNECTIONS_MAX, Gateway
+
+log = logging.getLogger("shardkv.redis")
+
+CONNECTIONS_PER_TURN: Final = 4
+"""The most connections a gateway with spare capacity takes in one iteration of its event loop."""
+HANDSHAKES_QUEUED_MAX: Final = 4
+"""Further TLS connections stay with the listener, which can still reorder them."""
+URGENT_COMMANDS: Final = frozenset({b"PING", b"INFO"})
+# Wire format: redis-py compares the whole text, and treats it as a failure to connect.
+REJECTION: Final = b"-ERR max number of clients reached\r\n"
+_MULTI: Final = b"*1\r\n$5\r\nMULTI\r\n"
+
+
+class Acceptor:
+    """Implements `labrpc.listener.ConnectionHandler`."""
+
+    def __init__(self, gateway: Gateway, tls: ssl.SSLContext | None) -> None:
+        self._gateway = gateway
+        self._admission = gateway.admission
+        self._new_connection = partial(Connection, gateway)
+        self._tls: TlsPort | None = None
+        if tls is not None:
+            self._tls = TlsPort(self._new_connection, tls, handshakes_max=CONNECTIONS_MAX)
+        self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
+
+    def classify(self, head: bytes) -> int:
+        if self._tls is not None:
+            return class_of_hello(head)
+        if head.startswith(b"*"):
+            words = head.removeprefix(_MULTI).split(b"\r\n", 5)[2::2]
+        else:
+            words = head.split(maxsplit=2)
+        if words and words[0].upper() in URGENT_COMMANDS:
+            return URGENT
+        return class_of_key(words[1]) if len(words) > 1 else 0
+
+    def allowance(self, is_flooded: bool) -> int:
+        # Clients without a pool need their connections replaced, or the gateway would idle.
+        vacated, self._gateway.connections_vacated = self._gateway.connections_vacated, 0
+        if is_flooded:
+            self._admission.writes.record_backpressure()
+            count = vacated * 3 // 4 if self._admission.is_busy else vacated + 1
+        else:
+            count = min(vacated + 1, CONNECTIONS_PER_TURN)
+        if self._tls is not None:
+            count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
+        return count
+
+    def serve(self, connection: socket.socket, waited: float) -> None:
+        if self._tls is not None:
+            self._tls.adopt(connection, self._new_connection)
+        else:
+            self._adopting[connection] = asyncio.create_task(self._adopt(connection, waited))
+
+    def rejection(self, head: bytes) -> bytes:
+        return REJECTION if self._tls is None else b""
+
+    def on_dropped(self, has_left: bool) -> None:
+        if has_left:
+            self._admission.record_abandoned()
+        else:
+            self._admission.rejected["overloaded"] += 1
+            self._gateway.connections_refused += 1
+
+    async def close(self) -> None:
+        """End the TLS handshakes, and wait until the other sockets have become connections."""
+        if self._tls is not None:
+            self._tls.close()
+        await asyncio.gather(*self._adopting.values())
+
+    async def _adopt(self, connection: socket.socket, waited: float) -> None:
+        new_connection = partial(self._new_connection, waited)
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(new_connection, connection)
+        except OSError as error:
+            log.debug("cannot serve a connection: %s", error)
+            connection.close()
+        finally:
+            del self._adopting[connection]

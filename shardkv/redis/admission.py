@@ -1,0 +1,250 @@
+"""Applies admission control (`labrpc/admission/`) to the commands of a Redis gateway.
+
+A connection takes *turns*. In one turn it starts the commands that are ready, so a pipeline pays
+for admission once. A connection that must wait leaves its commands in its own queue, which keeps
+their order and eventually pauses reading.
+
+Redis commands carry no deadline, and most clients treat an error as fatal (`outages.py`). A command
+therefore waits until it can run or its client gives up. Only increments and appends are rejected,
+because they must be answered before their client resends them.
+
+Waiting costs the gateway as much CPU time as running a simple command. The limit therefore holds
+commands back only while clients time out or the latency is high. Until then, it only keeps new
+connections away during a flood (`acceptor.py`).
+
+Invariant: **a command is rejected or dropped here only before it has started.**
+"""
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from typing import Final, Protocol
+from zlib import crc32
+
+from labrpc.admission.control import AdmissionControl
+from labrpc.admission.limit import COST_MIN, HARMFUL_SECONDS
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
+from labrpc.calls import CONTROL, UNKNOWN_CALLER, Caller
+from labrpc.pending_connections import CLASSES
+from shardkv.errors import Overloaded
+from shardkv.limits import BYTES_PER_COST
+from shardkv.redis.commands.blocking import can_block
+from shardkv.redis.commands.table import COMMANDS
+from shardkv.redis.outages import ACCUMULATING, OUTAGE_SECONDS
+
+ACCUMULATING_WAIT_SECONDS: Final = 0.5
+"""How long an increment or append waits. Clients allow a second beyond the gateway's timeout."""
+RESTED_SECONDS: Final = 0.025
+"""A connection that was idle for this long belongs to a client with connections to spare."""
+BUSY_SECONDS: Final = 0.3
+"""For how long after a command had to wait the gateway has no use for more connections."""
+LATENCY_SECONDS_MAX: Final = 0.5
+"""Above this latency, the limit holds commands back even if all clients are patient."""
+TURN_SHARE: Final = 0.25
+"""The share of the concurrency limit that one turn may use."""
+SAMPLE_INTERVAL: Final = 8
+"""While no limit applies, one lone `GET` or `SET` in this many takes a turn for all of them."""
+
+_UNCONDITIONAL: Final = Caller(priority=CONTROL)
+_NAMESPACE: Final = re.compile(rb"[^0-9]{0,64}[:/]")
+
+
+def class_of_key(key: bytes) -> int:
+    """Hash a prefix such as `cache:user:`. Programs that share an address rarely share one."""
+    found = _NAMESPACE.match(key)
+    return crc32(found[0]) % CLASSES if found else 0
+
+
+class GatewayAdmission:
+    """The admission queues of a gateway.
+
+    Attributes:
+        rejected: The number of commands and new connections that were not served, by reason.
+        unsampled: How many lone commands may still start without a turn.
+    """
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.control = AdmissionControl()
+        self.reads = self.control.new_queue()
+        self.writes = self.control.new_queue()
+        self.rejected = Counter(overloaded=0, expired=0)
+        self.unsampled = 0
+        self.waited_at = -inf
+        self.timed_out_at = -inf  # When a client last gave up on a running command.
+        self._abandoned_at = -inf
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the open connections already bring more commands than may run."""
+        return bool(self.control.queued) or self.loop.time() - self.waited_at < BUSY_SECONDS
+
+    @property
+    def is_losing_clients(self) -> bool:
+        """Whether clients are giving up, which tells overload from a burst."""
+        return self.loop.time() - self._abandoned_at < PRESSURE_SECONDS
+
+    def try_admit(self, queue: AdmissionQueue, cost: int) -> Ticket | None:
+        """Return a ticket, even beyond the limit if that does no harm."""
+        ticket, limit = queue.try_admit(cost, UNKNOWN_CALLER), queue.limit
+        if ticket is not None or not limit.is_engaged:
+            return ticket
+        now = limit.reached_at = self.loop.time()
+        if limit.latency > limit.acceptable_latency:
+            self.waited_at = now
+        if now - self.timed_out_at < PRESSURE_SECONDS or limit.latency > LATENCY_SECONDS_MAX:
+            return None
+        return None if queue.queued else queue.try_admit(cost, _UNCONDITIONAL)
+
+    def record_abandoned(self) -> None:
+        self.rejected["expired"] += 1
+        self._abandoned_at = self.loop.time()
+
+    def queue_for(self, words: Sequence[bytes], *, in_multi: bool) -> AdmissionQueue | None:
+        """Return a command's queue, or None if it neither waits nor is measured.
+
+        Those are the commands that the gateway answers itself, and those whose duration does not
+        depend on the load: blocking commands, subscriptions, logins and scans of the keyspace.
+        """
+        name = _name_of(words)
+        if in_multi:
+            return self.writes if name == "exec" else None
+        command = COMMANDS.get(name)
+        if command is None or can_block(name, words):
+            return self.reads if name == "watch" else None
+        return self.reads if command.flags == "readonly" else self.writes
+
+
+class PendingReply(Protocol):
+    data: bytes | None
+
+
+class TurnOwner(Protocol):
+    """The connection whose commands take turns."""
+
+    def identity(self) -> object:
+        """Return what tells this client from others, whichever connection it uses."""
+
+    def process_requests(self) -> None: ...
+
+    def reject_next(self, error: Overloaded, *, disconnect: bool) -> None: ...
+
+
+class Turns:
+    """The turns of one connection.
+
+    Attributes:
+        running: The tickets of the turns in flight, each with the reply that ends its turn.
+        waiting: The task that waits for the next turn.
+    """
+
+    def __init__(self, admission: GatewayAdmission, owner: TurnOwner) -> None:
+        self.running: list[tuple[PendingReply, AdmissionQueue, Ticket]] = []
+        self.waiting: asyncio.Task[None] | None = None
+        self._admission = admission
+        self._owner = owner
+        self._queue = admission.writes
+        self._ticket: Ticket | None = None  # Set between `begin` or a wait, and `end`.
+        self._idle_since = inf
+
+    def try_begin_lone(self, queue: AdmissionQueue, size: int) -> bool:
+        """Begin a turn, if that needs no wait, for a command of `size` bytes without a pipeline."""
+        commands = 1 if queue.limit.is_engaged else SAMPLE_INTERVAL
+        if not self._try_begin(queue, commands + size // BYTES_PER_COST):
+            return False
+        self._admission.unsampled = commands - 1
+        return True
+
+    def _try_begin(self, queue: AdmissionQueue, cost: int) -> bool:
+        if self._ticket is None:
+            self._queue = queue
+            self._ticket = self._admission.try_admit(queue, cost)
+        return self._ticket is not None
+
+    def begin(self, queue: AdmissionQueue, words: Sequence[bytes]) -> int:
+        """Begin a turn, and return how many commands it may start.
+
+        After 0, the owner processes its requests again when a reply is ready or the wait is over.
+        """
+        if self.waiting is not None:
+            return 0
+        cost = 1 + sum(map(len, words)) // BYTES_PER_COST
+        if self._try_begin(queue, cost):
+            return max(COST_MIN, int(TURN_SHARE * queue.limit.cost))
+        # Otherwise the command might get its turn while its key is still in flight.
+        if all(reply.data is not None for reply, _, _ in self.running):
+            self.waiting = asyncio.ensure_future(self._wait(cost, words))
+        return 0
+
+    def end(self, last: PendingReply | None, commands: int = 1) -> None:
+        """Stop starting commands. The turn runs until `last`, if it has started any, is ready."""
+        queue, ticket, self._ticket = self._queue, self._ticket, None
+        if ticket is None:
+            return
+        if last is None:
+            queue.discard(ticket)
+            return
+        self.running.append((last, queue, ticket))
+        if commands > 1 and (rest := queue.try_admit((commands - 1) * ticket.cost, _UNCONDITIONAL)):
+            self.running.append((last, queue, rest))
+
+    def release_finished(self) -> None:
+        running = self.running
+        while running and running[0][0].data is not None:
+            _, queue, ticket = running.pop(0)
+            now = self._idle_since = self._admission.loop.time()
+            # Such a command has waited out an outage, or is large. Others must not wait for that.
+            if now - ticket.started_at > HARMFUL_SECONDS:
+                queue.discard(ticket)
+            else:
+                queue.release(ticket)
+
+    def discard_running(self) -> None:
+        """Stop measuring, because the replies now depend on the client or will never come."""
+        while self.running:
+            _, queue, ticket = self.running.pop()
+            queue.discard(ticket)
+
+    def record_timeout(self) -> None:
+        """Record that the client has given up, which reveals the deadline of its commands."""
+        if self.waiting is not None:
+            self._admission.record_abandoned()
+        now = self._admission.loop.time()
+        if self.running:
+            self._admission.timed_out_at = now
+        while self.running and now - self.running[-1][2].started_at <= HARMFUL_SECONDS:
+            _, queue, ticket = self.running.pop()
+            ticket.deadline = ticket.started_at
+            queue.release(ticket)
+
+    def cancel_wait(self) -> None:
+        if self.waiting is not None:
+            self.waiting.cancel()
+            self.waiting = None
+
+    async def _wait(self, cost: int, words: Sequence[bytes]) -> None:
+        admission, queue = self._admission, self._queue
+        now = admission.waited_at = admission.loop.time()
+        # A connection is no use as a source, since a pool opens one for each concurrent command.
+        is_rested = now - self._idle_since >= RESTED_SECONDS
+        source = self._owner.identity(), class_of_key(words[1] if words[1:] else b""), is_rested
+        is_accumulating = _name_of(words) in ACCUMULATING
+        seconds = ACCUMULATING_WAIT_SECONDS if is_accumulating else OUTAGE_SECONDS
+        caller = Caller(source, now + seconds)
+        ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
+        if ticket is None and is_accumulating and not admission.is_losing_clients:
+            ticket = queue.try_admit(cost, _UNCONDITIONAL)  # A mere burst must succeed.
+        self.waiting, self._ticket = None, ticket
+        if ticket is None:
+            admission.rejected["overloaded"] += 1
+            text = "the gateway is overloaded, and this attempt had no effect"
+            error = Overloaded(text, round(queue.retry_seconds, 1))
+            self._owner.reject_next(error, disconnect=not is_accumulating)
+        self._owner.process_requests()
+        self.end(None)  # The owner cannot use its turn if the client has stopped reading.
+
+
+def _name_of(words: Sequence[bytes]) -> str:
+    return words[0].decode("utf-8", "replace").lower()
