@@ -62,7 +62,7 @@ RETRY_SECONDS: Final = 0.1
 """The delay before a rejected request is retried, unless the node asks for another."""
 BYTES_PER_COST: Final = 2 * KIB
 """Admission control counts this much data as one more operation."""
-REPORTED_DELAY_SECONDS: Final = 0.18
+REPORTED_DELAY_SECONDS: Final = 0.15
 """Clients send less while a node reports more queueing delay than this.
 
 It is slightly above the node's own target, so that the node always has a frame to start next.

@@ -18,9 +18,13 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-TARGET_SECONDS: Final = 0.15
+TARGET_SECONDS: Final = 0.125
 """The acceptable queueing delay of admitted work."""
-ONSET_SECONDS: Final = 0.1
+USUAL_SHARE_OF_PEAK: Final = 0.8
+STRETCH_MAX: Final = 1.8
+THROUGHPUT_SECONDS: Final = 0.6
+PEAK_HALF_LIFE_SECONDS: Final = 60.0
+ONSET_SECONDS: Final = 0.075
 """The queueing delay at which a lagging loop stops admitting everything."""
 ROUND_SECONDS: Final = 0.1
 """The least time over which throughput and latency are averaged."""
@@ -31,6 +35,7 @@ LIGHT_COST: Final = 16
 COST_MAX: Final = 8192
 BASELINE_FACTOR: Final = 2
 """Under any load, a request may wait for the fsync or round trip before its own."""
+BASELINE_ROUNDS: Final = 4
 LAGGING_BASELINE_SECONDS_MAX: Final = 0.05
 """The largest baseline that is learned while the loop lags.
 
@@ -57,14 +62,19 @@ class ConcurrencyLimit:
         reached_at: When a request last had to wait. The queue sets it.
     """
 
-    def __init__(self, is_lagging: Callable[[], bool]) -> None:
+    def __init__(self, is_lagging: Callable[[], bool], cost_min: int = COST_MIN) -> None:
+        self._cost_min = cost_min
         self.cost = float(COST_MAX)
         self.is_engaged = False
         self.latency = 0.0
         self.reached_at = -inf
         self._is_lagging = is_lagging
         self._baseline = 0.0
+        self._rounds_at_minimum = 0
         self._was_slow = False
+        self._throughput = 0.0
+        self._peak_throughput = 0.0
+        self._stretch = 1.0
 
         # The current round. Requests are weighted by their cost.
         self._round_started_at = -inf
@@ -75,7 +85,7 @@ class ConcurrencyLimit:
 
     @property
     def acceptable_latency(self) -> float:
-        return BASELINE_FACTOR * self._baseline + TARGET_SECONDS
+        return BASELINE_FACTOR * self._baseline + TARGET_SECONDS * self._stretch
 
     def queueing_delay(self, latency: float) -> float:
         """Return the part of a request's latency that is due to the load."""
@@ -109,7 +119,7 @@ class ConcurrencyLimit:
         if oldest_age < ONSET_SECONDS / 4 or not self._is_lagging():
             return
         if self.queueing_delay(oldest_age) > ONSET_SECONDS:
-            self._engage(max(running / 2, COST_MIN), now)
+            self._engage(max(running / 2, self._cost_min), now)
 
     def _engage(self, cost: float, now: float) -> None:
         self.is_engaged = True
@@ -120,6 +130,7 @@ class ConcurrencyLimit:
         previous_latency = self.latency
         self.latency = self._total_seconds / self._finished
         self._baseline = min(self._baseline, self.latency)
+        self._update_stretch(now - self._round_started_at)
         if self.is_engaged:
             self._adjust(now)
         elif self._is_light:
@@ -134,9 +145,22 @@ class ConcurrencyLimit:
         self._total_seconds = 0.0
         self._is_light = True
 
+    def _update_stretch(self, seconds: float) -> None:
+        """Accept more delay while the limit holds the throughput below its recent peak.
+
+        Smaller batches cost more per request. After a dip in throughput, such as a compaction, a
+        lower limit would therefore cause a lower throughput, and that an even lower limit.
+        """
+        weight = min(1.0, seconds / THROUGHPUT_SECONDS)
+        self._throughput += weight * (self._finished / seconds - self._throughput)
+        faded = self._peak_throughput * 0.5 ** (seconds / PEAK_HALF_LIFE_SECONDS)
+        self._peak_throughput = max(faded, self._throughput)
+        shortfall = max(1.0, USUAL_SHARE_OF_PEAK * self._peak_throughput / self._throughput)
+        self._stretch = min(shortfall, STRETCH_MAX) if self.is_engaged else 1.0
+
     def _sustainable_cost(self, now: float) -> float:
         throughput = self._finished / (now - self._round_started_at)
-        return min(max(throughput * self.acceptable_latency, COST_MIN), COST_MAX)
+        return min(max(throughput * self.acceptable_latency, self._cost_min), COST_MAX)
 
     def _engage_if_overloaded(self, now: float) -> None:
         """Apply the limit after two slow rounds. One may be a pause that is already over."""
@@ -152,7 +176,9 @@ class ConcurrencyLimit:
 
     def _adjust(self, now: float) -> None:
         is_lagging = self._is_lagging()
-        if self.cost <= COST_MIN:
+        # The first rounds at the minimum still include work that was admitted earlier.
+        self._rounds_at_minimum = self._rounds_at_minimum + 1 if self.cost <= self._cost_min else 0
+        if self._rounds_at_minimum >= BASELINE_ROUNDS:
             ceiling = max(self._baseline, LAGGING_BASELINE_SECONDS_MAX) if is_lagging else inf
             self._baseline = min(self.latency, ceiling)
         elif is_lagging and self._finished_late > LATE_SHARE * self._finished:

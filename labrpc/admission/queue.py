@@ -23,7 +23,7 @@ from itertools import count
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import LIGHT_COST, TARGET_SECONDS, ConcurrencyLimit
+from labrpc.admission.limit import COST_MIN, LIGHT_COST, TARGET_SECONDS, ConcurrencyLimit
 from labrpc.calls import BULK, CONTROL, Caller
 
 BULK_CHARGE: Final = 4
@@ -46,10 +46,11 @@ CHECK_SECONDS: Final = 0.1
 class Ticket:
     """The permission to run one request. Pass it to `AdmissionQueue.release` afterward."""
 
-    __slots__ = ("cost", "deadline", "started_at", "waited")
+    __slots__ = ("cost", "deadline", "load", "started_at", "waited")
 
-    def __init__(self, cost: int, deadline: float, started_at: float) -> None:
+    def __init__(self, cost: int, deadline: float, started_at: float, running: int) -> None:
         self.cost = cost
+        self.load = running + cost
         self.deadline = deadline
         self.started_at = started_at
         self.waited = 0.0
@@ -90,6 +91,7 @@ class AdmissionQueue:
         wait_seconds_max: A request is rejected after this long, or at once if the queue holds that
             much work and its source already has a request there. Set this only for callers that
             retry by themselves, so that the backlog stays with them.
+        cost_min: The lowest limit.
 
     Attributes:
         queued: The number of waiting requests.
@@ -101,8 +103,9 @@ class AdmissionQueue:
         is_lagging: Callable[[], bool],
         *,
         wait_seconds_max: float = inf,
+        cost_min: int = COST_MIN,
     ) -> None:
-        self.limit = ConcurrencyLimit(is_lagging)
+        self.limit = ConcurrencyLimit(is_lagging, cost_min)
         self.queued = 0
         self.shed_at = -inf
         self._wait_seconds_max = wait_seconds_max
@@ -147,7 +150,7 @@ class AdmissionQueue:
         must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
         if must_wait and caller.priority != CONTROL:
             return None
-        ticket = Ticket(cost, caller.deadline, now)
+        ticket = Ticket(cost, caller.deadline, now, self._running_cost)
         self._running[ticket] = None
         self._running_cost += cost
         return ticket
@@ -199,11 +202,11 @@ class AdmissionQueue:
     def delay_of(self, ticket: Ticket) -> float:
         """Return for how many seconds the load has delayed an admitted request so far.
 
-        Beyond the target, only the wait for admission counts. The limit already corrects the rest,
-        and callers that reacted to it too would leave the server with too little work.
+        Work within the limit counts as delayed by at most the target. The limit already corrects
+        the rest, and callers that reacted to it too would leave the server with too little work.
         """
         delay = self.limit.queueing_delay(self._loop.time() - ticket.started_at)
-        return ticket.waited + min(delay, TARGET_SECONDS)
+        return ticket.waited + min(delay, TARGET_SECONDS * max(1.0, ticket.load / self.limit.cost))
 
     # Scheduling
 
@@ -250,7 +253,7 @@ class AdmissionQueue:
     def _start(self, waiter: _Waiter, now: float) -> None:
         self._remove(waiter)
         self.limit.reached_at = now
-        ticket = Ticket(waiter.cost, waiter.deadline, now)
+        ticket = Ticket(waiter.cost, waiter.deadline, now, self._running_cost)
         ticket.waited = self._last_wait = now - waiter.arrived_at
         self._running[ticket] = None
         self._running_cost += ticket.cost

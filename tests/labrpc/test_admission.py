@@ -209,11 +209,18 @@ def test_the_limit_follows_the_capacity_and_is_lifted_afterward(rate, is_lagging
     server = Server(is_lagging=is_lagging)
 
     for current in (rate, rate / 2, rate):
-        cost = server.serve(3, demand=rate / 4, rate=current, timeout=timeout)
+        cost = server.serve(90, demand=rate / 4, rate=current, timeout=timeout)
         assert cost == pytest.approx(current * TARGET_SECONDS, rel=0.1)
 
     server.serve(CALM_SECONDS + 1, demand=1, rate=rate, fixed=0.02)
     assert server.limit.cost == COST_MAX
+
+
+def test_a_dip_in_throughput_does_not_shrink_the_batches():
+    server = Server(is_lagging=True)
+    usual = server.serve(5, demand=4000, rate=5000, fixed=0.02)
+
+    assert server.serve(3, demand=4000, rate=5000, fixed=TARGET_SECONDS) > 0.7 * usual
 
 
 def test_a_slow_disk_does_not_limit_patient_callers():

@@ -20,7 +20,7 @@ _ROWS = (
         "BP2",
         "the sessions of blocked puts count toward the limit for transactions",
         TESTS,
-        Edit(SESSIONS, "if len(own) <", "if len(self._sessions) <"),
+        Edit(SESSIONS, "if self._count_sessions(engine) <", "if len(self._sessions) <"),
     ),
     (
         "BP3",

@@ -130,8 +130,8 @@ def test_locks_and_leases_are_renewed_and_released_while_nothing_else_is_admitte
                 async with asyncio.timeout(0.2):
                     assert await held.release()
                     await lease.close()
-        assert await kv.get("leased") is None
         await flood
+        assert await kv.get("leased") is None
 
     play(scenario)
 

@@ -78,6 +78,8 @@ DISK_FULL_WAIT_SECONDS: Final = 3.0
 """How long a write waits for leadership to move off a full disk before it fails."""
 FRAMES_MAX: Final = 8
 """Maximum number of frames that one link has in flight."""
+PARTIAL_FRAMES_MAX: Final = 2
+"""Beyond this many, only full frames go to an overloaded leader, because each costs it a round."""
 URGENT_FRAMES_MAX: Final = 2
 """Maximum number of additional frames for control operations that overtake a backlog."""
 LARGE_REPLY_FRAMES_MAX: Final = 2
@@ -302,6 +304,8 @@ class LeaderLink(Link[Pending]):
                 return False
             if len(self._queue) >= self._frame_operations:
                 return True
+            if self._frames - self._urgent_frames >= PARTIAL_FRAMES_MAX:
+                return False
         return self._frames == 0 or large_replies or self._can_pipeline()
 
     def _next_batch(self) -> list[Pending]:

@@ -53,6 +53,8 @@ _FEATURE_NAMES: Final = {
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
+COST_MIN: Final = 32
+"""The lowest admission limit. A frame has fewer stages to fill than, say, an HTTP request."""
 WAIT_SECONDS_MAX: Final = 0.5
 """How long a frame waits for admission. After twice as long, its client would resend it."""
 
@@ -77,9 +79,12 @@ class StoreService:
         self.throttle = TransferThrottle(self._client_operations, self.metrics.clock)
         self._tracing = services.tracing
         self._loop = asyncio.get_running_loop()
+        new_queue = partial(
+            self.metrics.admission.new_queue, wait_seconds_max=WAIT_SECONDS_MAX, cost_min=COST_MIN
+        )
         # Reads have their own queue, so that a slow disk does not delay them.
-        self.read_queue = self.metrics.admission.new_queue(wait_seconds_max=WAIT_SECONDS_MAX)
-        self.write_queue = self.metrics.admission.new_queue(wait_seconds_max=WAIT_SECONDS_MAX)
+        self.read_queue = new_queue()
+        self.write_queue = new_queue()
         transport.serve(KV, self.kv)
         for method in LEVELS:
             transport.serve(method, partial(self.kv, method=method))

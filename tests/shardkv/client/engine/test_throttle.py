@@ -31,7 +31,7 @@ def test_the_window_is_lifted_when_the_node_reports_no_more_delay():
     throttle.on_rejection(1, retry_at=5.0)
     assert (throttle.window, throttle.paused_until) == (WINDOW_MIN, 5.0)
 
-    for _ in range(11):
+    for _ in range(14):
         throttle.on_success(1, 0.01, 0.0)
 
     assert not throttle.is_active
