@@ -49,6 +49,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "labrpc/pending_connections.py",
         "labrpc/system/accepting.py",
         "labrpc/system/sockets.py",
+        "labrpc/system/syn_filter.py",
         "labrpc/system/tcp.py",
         "simulator/applications/socket_guard.py",
         "shardkv/*",

@@ -22,7 +22,7 @@ from shardkv.http.server_state import ServerState
 
 log = logging.getLogger("shardkv.http.wire")
 
-CONNECTIONS_PER_TURN: Final = 8
+CONNECTIONS_PER_TURN: Final = 4
 """Outside a flood, the most connections to take in one iteration of the event loop."""
 GROWTH_PER_TURN: Final = 4
 """During a flood, how many connections a node with spare capacity adds at a time."""
@@ -75,7 +75,8 @@ class Acceptor:
         if not is_flooded:
             # Taking a burst faster than necessary would only exhaust the connection limit.
             is_crowded = len(state.connections) > state.connections_max // 8
-            count = 1 if is_crowded else min(vacated + 1, CONNECTIONS_PER_TURN)
+            is_loaded = admission is not None and (admission.is_busy or admission.is_slow)
+            count = 1 if is_crowded or is_loaded else CONNECTIONS_PER_TURN
         elif admission is not None and admission.is_busy:
             count = vacated * 3 // 4
         elif admission is not None and admission.is_slow:

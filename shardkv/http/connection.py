@@ -278,8 +278,6 @@ class HttpConnection(asyncio.Protocol):
             state.evict_connection()
         state.unauthenticated[self] = None
         self._is_spare = len(state.connections) > state.connections_max
-        if self._is_spare:
-            state.on_full(self.peer.address)
         if state.is_out_of_spares:
             self._refuse(_too_many_connections(state.connections_max))
             return
@@ -404,6 +402,7 @@ class HttpConnection(asyncio.Protocol):
         self._lines = []  # Trailers must not become request headers.
         url = parse_url(self._url)
         if self._is_spare and url.path not in PROBE_PATHS:
+            self._state.on_full(self.peer.address)
             self._stop(_too_many_connections(self._state.connections_max))
         keep_alive = version == "1.1" and self._parser.should_keep_alive() and not self._is_spare
         request = self._incoming = Request(

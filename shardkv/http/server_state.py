@@ -48,7 +48,7 @@ class ServerState:
         self.refused: dict[str, int] = {}
         self.is_protected: Callable[[], bool] = lambda: False
         self.on_full: Callable[[str], None] = lambda address: None
-        """Called with the address of each connection beyond the limit."""
+        """Called with the address of each request that the connection limit rejects."""
         self.abandoned_at = float("-inf")
         """When a connection last closed without waiting for a response."""
         self.vacated = 0

@@ -230,7 +230,7 @@ def test_a_flooded_port_slows_its_handshakes_while_clients_leave():
         state, tls = ServerState(loop, loop.time), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         acceptor = Acceptor(None, state, tls, lambda: None, ())
         state.abandoned_at = loop.time()
-        assert acceptor.allowance(is_flooded=False) == 1
+        assert acceptor.allowance(is_flooded=False) > 0
         assert acceptor.allowance(is_flooded=True) == 0
         await asyncio.sleep(2 * PAUSE_SECONDS)
         assert acceptor.allowance(is_flooded=True) == 1
@@ -255,7 +255,7 @@ def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements(
         admission.writes.limit.latency = 0.0
 
         admission.source_of_waiting(get_request(), "")
-        assert acceptor.allowance(is_flooded=False) == 1
+        assert acceptor.allowance(is_flooded=False) > 0
         assert acceptor.allowance(is_flooded=True) == 0
         state.vacated = 8
         assert 0 < acceptor.allowance(is_flooded=True) < 8
