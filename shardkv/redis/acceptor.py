@@ -11,6 +11,7 @@ import ssl
 from functools import partial
 from typing import Final
 
+from labrpc.admission.loop_lag import LoopLag
 from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
 from labrpc.pending_connections import URGENT
 from shardkv.redis.admission import class_of_key
@@ -23,6 +24,8 @@ CONNECTIONS_PER_TURN: Final = 4
 """The most connections a gateway with spare capacity takes in one iteration of its event loop."""
 HANDSHAKES_QUEUED_MAX: Final = 4
 """Further TLS connections stay with the listener, which can still reorder them."""
+HANDSHAKE_GAP_SECONDS: Final = 0.2
+"""The pause between handshakes while a flooded gateway lacks the CPU time to finish them."""
 URGENT_COMMANDS: Final = frozenset({b"PING", b"INFO"})
 # Wire format: redis-py compares the whole text, and treats it as a failure to connect.
 REJECTION: Final = b"-ERR max number of clients reached\r\n"
@@ -40,6 +43,8 @@ class Acceptor:
         if tls is not None:
             self._tls = TlsPort(self._new_connection, tls, handshakes_max=CONNECTIONS_MAX)
         self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
+        self._lag = LoopLag()
+        self._next_handshake_at = 0.0
 
     def classify(self, head: bytes) -> int:
         if self._tls is not None:
@@ -62,10 +67,14 @@ class Acceptor:
             count = min(vacated + 1, CONNECTIONS_PER_TURN)
         if self._tls is not None:
             count = min(count, max(0, HANDSHAKES_QUEUED_MAX - self._tls.queued))
+            if is_flooded and self._lag.is_lagging():
+                is_due = self._admission.loop.time() >= self._next_handshake_at
+                count = min(count, int(is_due))
         return count
 
     def serve(self, connection: socket.socket, waited: float) -> None:
         if self._tls is not None:
+            self._next_handshake_at = self._admission.loop.time() + HANDSHAKE_GAP_SECONDS
             self._tls.adopt(connection, self._new_connection)
         else:
             self._adopting[connection] = asyncio.create_task(self._adopt(connection, waited))

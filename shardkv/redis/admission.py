@@ -33,6 +33,7 @@ from shardkv.limits import BYTES_PER_COST
 from shardkv.redis.commands.blocking import can_block
 from shardkv.redis.commands.table import COMMANDS
 from shardkv.redis.outages import ACCUMULATING, OUTAGE_SECONDS
+from shardkv.redis.scripts import SCRIPTS
 
 ACCUMULATING_WAIT_SECONDS: Final = 0.5
 """How long an increment or append waits. Clients allow a second beyond the gateway's timeout."""
@@ -44,6 +45,9 @@ LATENCY_SECONDS_MAX: Final = 0.5
 """Above this latency, the limit holds commands back even if all clients are patient."""
 TURN_SHARE: Final = 0.25
 """The share of the concurrency limit that one turn may use."""
+TRANSACTIONS: Final = frozenset({"exec", *SCRIPTS})
+TRANSACTION_COST: Final = 4
+"""Even a small transaction takes the gateway this many more times the work of a `SET`."""
 SAMPLE_INTERVAL: Final = 8
 """While no limit applies, one lone `GET` or `SET` in this many takes a turn for all of them."""
 
@@ -96,7 +100,10 @@ class GatewayAdmission:
             self.waited_at = now
         if now - self.timed_out_at < PRESSURE_SECONDS or limit.latency > LATENCY_SECONDS_MAX:
             return None
-        return None if queue.queued else queue.try_admit(cost, _UNCONDITIONAL)
+        if queue.queued:
+            limit.cost += 2 * cost  # Drain the queue, or its own cost would keep it filled.
+            return None
+        return queue.try_admit(cost, _UNCONDITIONAL)
 
     def record_abandoned(self) -> None:
         self.rejected["expired"] += 1
@@ -171,6 +178,8 @@ class Turns:
         if self.waiting is not None:
             return 0
         cost = 1 + sum(map(len, words)) // BYTES_PER_COST
+        if _name_of(words) in TRANSACTIONS:
+            cost += TRANSACTION_COST
         if self._try_begin(queue, cost):
             return max(COST_MIN, int(TURN_SHARE * queue.limit.cost))
         # Otherwise the command might get its turn while its key is still in flight.

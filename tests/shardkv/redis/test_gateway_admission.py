@@ -119,6 +119,23 @@ async def test_patient_clients_are_not_held_back_while_the_latency_is_low(world)
 
 
 @gateway_test
+async def test_the_queue_drains_once_clients_stop_timing_out(world):
+    admission, pool = world.gateways[0].admission, [world.client() for _ in range(10)]
+    admission.writes.limit.cost, admission.writes.limit.is_engaged = 1, True
+    admission.timed_out_at = asyncio.get_running_loop().time()
+    for number, client in enumerate(pool):
+        client.send(f"SET {number} x")
+    await asyncio.sleep(0)
+    admission.timed_out_at -= 10
+
+    await pool[0].next()
+    pool[0].send("SET 0 y")
+
+    assert admission.writes.limit.cost > 1
+    assert {await client.next() for client in pool} == {"OK"}
+
+
+@gateway_test
 async def test_a_blocked_client_holds_no_turn_and_is_not_measured(world):
     limit, worker = world.gateways[0].admission.writes.limit, world.client()
     limit.cost = 1
