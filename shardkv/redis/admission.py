@@ -9,7 +9,7 @@ therefore waits until it can run or its client gives up. Only increments and app
 because they must be answered before their client resends them.
 
 Waiting costs the gateway as much CPU time as running a simple command. The limit therefore holds
-commands back only while clients time out or the latency is high. Until then, it only keeps new
+commands back only while clients time out. Until then, it only keeps new
 connections away during a flood (`acceptor.py`).
 
 Invariant: **a command is rejected or dropped here only before it has started.**
@@ -41,8 +41,6 @@ RESTED_SECONDS: Final = 0.025
 """A connection that was idle for this long belongs to a client with connections to spare."""
 BUSY_SECONDS: Final = 0.3
 """For how long after a command had to wait the gateway has no use for more connections."""
-LATENCY_SECONDS_MAX: Final = 0.5
-"""Above this latency, the limit holds commands back even if all clients are patient."""
 TURN_SHARE: Final = 0.25
 """The share of the concurrency limit that one turn may use."""
 TRANSACTIONS: Final = frozenset({"exec", *SCRIPTS})
@@ -98,7 +96,7 @@ class GatewayAdmission:
         now = limit.reached_at = self.loop.time()
         if limit.latency > limit.acceptable_latency:
             self.waited_at = now
-        if now - self.timed_out_at < PRESSURE_SECONDS or limit.latency > LATENCY_SECONDS_MAX:
+        if now - self.timed_out_at < PRESSURE_SECONDS:
             return None
         if queue.queued:
             limit.cost += 2 * cost  # Drain the queue, or its own cost would keep it filled.

@@ -108,7 +108,7 @@ async def test_a_light_client_at_the_same_address_overtakes_a_pool(world):
 
 
 @gateway_test
-async def test_patient_clients_are_not_held_back_while_the_latency_is_low(world):
+async def test_patient_clients_are_not_held_back(world):
     admission, pool = world.gateways[0].admission, [world.client() for _ in range(10)]
     admission.writes.limit.cost, admission.writes.limit.is_engaged = 1, True
     for number, client in enumerate(pool):
