@@ -305,7 +305,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "O6": "during a spike, 99% of the requests of another client with a light load succeed",
     "O7": (
         "neither a node's unanswered requests nor its unapplied log entries amount to more work "
-        "than it can do in twice the clients' timeout [every 50 ms]"
+        "than it can do in four times the clients' timeout [every 50 ms]"
     ),
     "O8": "a single burst that the cluster can serve within its timeout succeeds completely",
     "O9": (

@@ -39,8 +39,9 @@ class Experiment:
         """Return the figures for the result file."""
         options = self._options
         with probing(self._deployment.probes, self._ca):  # They use CPU time during the spike too.
-            steps = self._saturate()
-        best = max(steps, key=lambda step: step["per_second"])
+            best = max(self._saturate(), key=lambda step: step["per_second"])
+            # The best short step is one without a compaction, which no spike can match.
+            best = self._closed_loop(best["callers"], options.spike_seconds / 2)
         capacity = options.capacity or best["per_second"]
         if not capacity:
             raise BenchmarkError("no request of the closed loop succeeded in time; raise --quota")
@@ -54,7 +55,7 @@ class Experiment:
 
     def _saturate(self) -> list[dict[str, Any]]:
         """Add callers for as long as their requests can be expected to succeed in time."""
-        deployment, options = self._deployment, self._options
+        options = self._options
         steps: list[dict[str, Any]] = []
         latency = LATENCY_SHARE * options.timeout
         for callers in CALLERS:
@@ -62,23 +63,25 @@ class Experiment:
             fitting = int(steps[-1]["per_second"] * latency) if steps else callers
             if steps and fitting < GROWTH_MIN * steps[-1]["callers"]:
                 break
-            with CpuWatch(deployment.servers.copy) as cpu, peak_memory(deployment.servers) as peaks:
-                began = time.time()
-                step = deployment.busy.call(
-                    "saturate", min(callers, fitting), options.capacity_seconds
-                )
-                ended = time.time()
-            used = max(
-                seconds / (ended - began) / deployment.quotas[name].cores
-                for name, seconds in cpu.between(began, ended).items()
-            )
-            steps.append({**step, "quota_used": used, "memory_mb": peaks})
-            print(
-                f"  closed loop, {step['callers']} callers: {step['per_second']:,.0f}/s with "
-                f"{used:.0%} of the quota, errors {step['errors']}",
-                flush=True,
-            )
+            steps.append(self._closed_loop(min(callers, fitting), options.capacity_seconds))
         return steps
+
+    def _closed_loop(self, callers: int, duration: float) -> dict[str, Any]:
+        deployment = self._deployment
+        with CpuWatch(deployment.servers.copy) as cpu, peak_memory(deployment.servers) as peaks:
+            began = time.time()
+            step = deployment.busy.call("saturate", callers, duration)
+            ended = time.time()
+        used = max(
+            seconds / (ended - began) / deployment.quotas[name].cores
+            for name, seconds in cpu.between(began, ended).items()
+        )
+        print(
+            f"  closed loop, {step['callers']} callers: {step['per_second']:,.0f}/s with "
+            f"{used:.0%} of the quota, errors {step['errors']}",
+            flush=True,
+        )
+        return {**step, "quota_used": used, "memory_mb": peaks}
 
     def _spike(self, capacity: float) -> dict[str, Any]:
         deployment, options, store = self._deployment, self._options, self._deployment.store

@@ -115,7 +115,7 @@ def _method(load: Found) -> Section:
     capacity = (
         "was given on the command line"
         if load["capacity"]
-        else "is the best useful throughput of a closed loop with a growing number of callers"
+        else "is the useful throughput that a closed loop sustains with its best number of callers"
     )
     yield (
         "**Servers:** each interface gets a new cluster with one group. So that one process can "

@@ -116,7 +116,7 @@ class ConcurrencyLimit:
             oldest_age: For how long the oldest running request has run.
         """
         # Asking early starts the measurement, so that it is ready when it is needed.
-        if oldest_age < ONSET_SECONDS / 4 or not self._is_lagging():
+        if oldest_age < ONSET_SECONDS / 10 or not self._is_lagging():
             return
         if self.queueing_delay(oldest_age) > ONSET_SECONDS:
             self._engage(max(running / 2, self._cost_min), now)

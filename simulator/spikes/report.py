@@ -11,7 +11,8 @@ from simulator.spikes.loads import Load
 GOODPUT_MIN: Final = 0.8
 SUCCESS_MIN: Final = 0.99
 RECOVERY_SECONDS_MAX: Final = 3.0
-BACKLOG_TIMEOUTS_MAX: Final = 2
+BACKLOG_TIMEOUTS_MAX: Final = 4
+"""What arrives at four times the capacity in one timeout, before any client has heard back."""
 
 
 class Finding(NamedTuple):

@@ -75,7 +75,7 @@ def test_nodes_that_stay_busy_miss_the_targets(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(SpikeRun, "_measure_capacity", measure_and_stall)
 
-    report = play(1, replace(LOADS["large"], clients=50), 3, factor=1)
+    report = play(1, replace(LOADS["large"], clients=50), 4, factor=1)
 
     assert missed(report) == ["O1", "O2", "O3", "O4", "O5", "O6", "O7"]
 
@@ -108,7 +108,7 @@ def test_an_applied_write_that_is_reported_as_rejected_is_found(
         ("O4", "puts", {"failed_calls": Counter(status=1)}),
         ("O5", "puts", {"lost": ["busy lease"]}),
         ("O6", "puts", {"light_success": 0.98}),
-        ("O7", "puts", {"backlog_seconds": 1.1}),
+        ("O7", "puts", {"backlog_seconds": 2.1}),
         ("O8", "burst", {"failed_requests": 1}),
         ("O9", "bulk", {"bulk_failures": ["import: Overloaded"]}),
     ],
@@ -117,7 +117,7 @@ def test_a_missed_target_names_its_invariant(
     invariant: str, name: str, change: dict[str, Any]
 ) -> None:
     report = Report(
-        load=LOADS[name], goodput=0.8, recovery_seconds=3, light_success=0.99, backlog_seconds=1
+        load=LOADS[name], goodput=0.8, recovery_seconds=3, light_success=0.99, backlog_seconds=2
     )
     report.check()
 

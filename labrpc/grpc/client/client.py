@@ -315,13 +315,14 @@ def _set_deadlines(request: wire.Request, method: str, expires: float, now: floa
     """Tell the server how much time remains for a call that is sent at `now`."""
     if isinstance(method, AnnotatedMethod):
         request.priority = method.priority
-        request.remaining_ms = _milliseconds(method.deadline - now)
+        remaining = method.deadline - now
+        if remaining > _DEADLINE_SECONDS_MAX:
+            remaining = _DEADLINE_SECONDS_MAX
+        if remaining > 0:
+            request.remaining_ms = math.ceil(remaining * 1000)
         if method.late_until > expires:
             expires = method.late_until
-    request.deadline_ms = _milliseconds(expires - now) or 1
-
-
-def _milliseconds(seconds: float) -> int:
+    seconds = expires - now
     if seconds > _DEADLINE_SECONDS_MAX:
         seconds = _DEADLINE_SECONDS_MAX
-    return math.ceil(seconds * 1000) if seconds > 0 else 0
+    request.deadline_ms = math.ceil(seconds * 1000) if seconds > 0 else 1

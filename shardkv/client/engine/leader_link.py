@@ -160,6 +160,7 @@ class LeaderLink(Link[Pending]):
         self._payload_limit = PAYLOAD_BYTES_MAX
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
         self._throttle = Throttle()
+        self._is_calm = True  # Whether the throttle and the backlog have nothing to do.
         self._urgent_frames = 0
         self._spare_frames = FRAMES_MAX  # How many the throttle allows now, but at least one.
         self._frame_operations = FRAME_OPERATIONS  # The limit on the latest frame.
@@ -186,15 +187,15 @@ class LeaderLink(Link[Pending]):
         is_responding = now < max(self._replied_at, self._throttle.paused_until) + CALL_SECONDS
         return is_responding and (self._throttle.is_active or now < self.backlog.sheds_until)
 
-    def enqueue(self, pending: Pending) -> None:
-        if (pending.priority == CONTROL or pending.key is None) and self._has_backlog():
-            if pending.priority == CONTROL:
-                self._urgent.append(pending)
-            else:  # It opens a session, for which many writes are waiting.
-                self._queue.appendleft(pending)
-            self._schedule_flush()
-        else:
-            Link.enqueue(self, pending)
+    def _try_overtake(self, pending: Pending) -> bool:
+        if not self._has_backlog():
+            return False
+        if pending.priority == CONTROL:
+            self._urgent.append(pending)
+        else:  # It opens a session, for which many writes are waiting.
+            self._queue.appendleft(pending)
+        self._schedule_flush()
+        return True
 
     def try_shed(self, pending: Pending, now: float) -> bool:
         """Fail a new operation if the backlog is too long for it, and return whether so.
@@ -249,7 +250,9 @@ class LeaderLink(Link[Pending]):
             self._schedule_flush()
             return
         self._gathered = self._gather_iterations = 0
-        self._spare_frames = self._throttle.spare_frames(FRAMES_MAX - self._frames)
+        self._spare_frames = FRAMES_MAX - self._frames
+        if not self._is_calm:
+            self._spare_frames = self._throttle.spare_frames(self._spare_frames)
         while self._queue and self._can_send():
             if batch := self._next_batch():
                 self._frames += 1
@@ -297,7 +300,7 @@ class LeaderLink(Link[Pending]):
         if self._backoff_timer is not None or not self._members or self._frames >= frames_max:
             return False
         throttle = self._throttle
-        if throttle.in_flight and not throttle.has_capacity:
+        if not self._is_calm and not throttle.has_capacity:
             return False
         if throttle.is_active:
             if not self._is_due(throttle.paused_until - self._last_sent):
@@ -314,7 +317,9 @@ class LeaderLink(Link[Pending]):
             cost_each = 1 + self._queue[0].size / BYTES_PER_COST
             count = max(1, min(count, round(self._throttle.frame_cost_max / cost_each)))
         self._frame_operations = count
-        self._prepare_backlog(count)
+        if not self._is_calm or self._queue[0].future.done():
+            self._is_calm = False
+            self._prepare_backlog(count)
         return self._dequeue(self._queue, count)
 
     def _dequeue(self, queue: deque[Pending], count: int) -> list[Pending]:
@@ -373,7 +378,7 @@ class LeaderLink(Link[Pending]):
         cost = len(batch) + len(frame) // BYTES_PER_COST
         load = self._throttle.in_flight = self._throttle.in_flight + cost
         on_late_reply = partial(self.handle_late_reply, to, batch, started)
-        method = self._annotate(self.method, batch, on_late_reply)
+        method = self._annotate(self.method, batch, started, on_late_reply)
         outcome: Reply | RpcError | BadFrame
         try:
             body = await self._call(to, method, frame, batch, self.reply_timeout(batch, len(frame)))
@@ -459,7 +464,9 @@ class LeaderLink(Link[Pending]):
             self._any_responded = True
             if attempt.frame_bytes >= LARGE_FRAME_BYTES:
                 self._seconds_per_byte = attempt.seconds / attempt.frame_bytes
-            self._update_throttle(batch, outcome, attempt)
+            is_admitted = outcome.status is _ANSWERED and _BUSY not in outcome.results
+            if not (self._is_calm and is_admitted) or outcome.delay_ms or batch[0].future.done():
+                self._update_throttle(batch, outcome, attempt)
             self._on_reply(to, batch, outcome, attempt.seconds)
         elif isinstance(outcome, Refused):
             self._any_responded = True
@@ -476,6 +483,7 @@ class LeaderLink(Link[Pending]):
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
                     self._quick_retries = QUICK_RETRIES
                     self._throttle.spend_retry_token()
+                    self._is_calm = False
             self._requeue(batch)
             self._rotate_member(to)
 
@@ -494,6 +502,8 @@ class LeaderLink(Link[Pending]):
             return
         self._replied_at = now
         self.backlog.on_reply(batch, attempt.seconds, now)
+        has_evidence = self.backlog.is_shedding or now < self.backlog.newest_first_until
+        self._is_calm = throttle.is_at_rest and not has_evidence
         if throttle.is_active and not was_active:
             self._promote_control_operations(len(self._queue))
 
@@ -574,7 +584,10 @@ class LeaderLink(Link[Pending]):
     def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, latency: float) -> None:
         match reply.status:
             case Status.ANSWERED:
-                self._record_reply_time(latency)
+                if max(latency, self._last_latency) > CALL_SECONDS / 2:
+                    self._record_reply_time(latency)
+                else:
+                    self._attempt_timeout = CALL_SECONDS
                 self._record_latency(latency)
                 self._payload_limit = min(2 * self._payload_limit, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)

@@ -17,7 +17,7 @@ from math import inf
 from random import Random
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from labrpc.calls import NORMAL, AnnotatedMethod, annotate
+from labrpc.calls import CONTROL, NORMAL, AnnotatedMethod, annotate
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.client.engine.backlog import Backlog
@@ -121,6 +121,8 @@ class Link(Generic[P]):
 
     def enqueue(self, pending: P) -> None:
         """Queue an operation for sending."""
+        if (pending.priority == CONTROL or pending.key is None) and self._try_overtake(pending):
+            return
         self._queue.append(pending)
         if len(self._queue) > self._queued_max:
             # Frames take only from the head, so a few long-lived operations there would keep
@@ -129,6 +131,10 @@ class Link(Generic[P]):
             self._queued_max = 2 * len(self._queue) + QUEUED_MIN
         if not self._flushing:
             self._schedule_flush()
+
+    def _try_overtake(self, pending: P) -> bool:
+        """Queue an operation that others wait for ahead of a backlog, and return whether so."""
+        return False
 
     def drain_queue(self) -> list[P]:
         """Remove and return all queued operations that are not in flight, in order."""
@@ -192,7 +198,7 @@ class Link(Generic[P]):
         self._queue.extendleft(reversed(chosen))
 
     def _annotate(
-        self, method: str, batch: Sequence[P], on_late_reply: Callable[[bytes], None]
+        self, method: str, batch: Sequence[P], now: float, on_late_reply: Callable[[bytes], None]
     ) -> AnnotatedMethod:
         """Return the method for a frame, with the priority and the deadlines of its operations.
 
@@ -207,13 +213,13 @@ class Link(Generic[P]):
                 last = pending.deadline
             if pending.priority != priority:
                 priority = NORMAL
-        now = self._loop.time()
         if first < now + TICK_SECONDS:  # Callers wait until the end of their tick (`Deadlines`).
             first = (int(first / TICK_SECONDS) + 1) * TICK_SECONDS
         elif self.backlog.is_shedding:
             first = now + (first - now) / self._steps
-        late_until = min(last + TICK_SECONDS, now + LATE_REPLY_SECONDS_MAX)
-        return annotate(method, priority, first, late_until, on_late_reply)
+        if last > now + LATE_REPLY_SECONDS_MAX:
+            last = now + LATE_REPLY_SECONDS_MAX
+        return annotate(method, priority, first, last + TICK_SECONDS, on_late_reply)
 
     def _can_pipeline(self) -> bool:
         """Return whether a frame may be pipelined now. If not, schedule another check."""

@@ -199,7 +199,7 @@ class ReplicaLink(Link[ReadPending]):
         # Reads remember their own timeout, because any quick reply resets that of the link.
         timeout = max(self._timeout.seconds, *[pending.attempt_timeout for pending in batch])
         started = self._loop.time()
-        method = self._annotate(READ, batch, partial(self._on_late_reply, batch))
+        method = self._annotate(READ, batch, started, partial(self._on_late_reply, batch))
         try:
             body = await self._transport.call(to, method, encode_read(frame), timeout=timeout)
             reply = decode_read_reply(body)

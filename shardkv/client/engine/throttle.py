@@ -50,6 +50,11 @@ class Throttle:
         return count if count > 1 and self._tokens > 0 else 1
 
     @property
+    def is_at_rest(self) -> bool:
+        """Whether a success without any delay would change nothing."""
+        return not self.is_active and self._tokens >= RETRY_TOKENS
+
+    @property
     def has_capacity(self) -> bool:
         """Whether another frame may join those in flight."""
         return self.in_flight + 1 <= self.window and (self._tokens > 0 or not self.in_flight)
