@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from labrpc.admission.limit import COST_MIN
 from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
 from labrpc.pending_connections import URGENT
 from shardkv.http.admission import HttpAdmission, class_of_path
@@ -76,11 +77,12 @@ class Acceptor:
             # Taking a burst faster than necessary would only exhaust the connection limit.
             is_crowded = len(state.connections) > state.connections_max // 8
             is_loaded = admission is not None and (admission.is_busy or admission.is_slow)
-            count = 1 if is_crowded or is_loaded else CONNECTIONS_PER_TURN
+            count = 1 if is_crowded or is_loaded else min(vacated + 2, CONNECTIONS_PER_TURN)
         elif admission is not None and admission.is_busy:
             count = vacated * 3 // 4
         elif admission is not None and admission.is_slow:
-            count = vacated + self._has_paused()
+            # With few connections, small batches are what makes the requests slow.
+            count = vacated + (len(state.connections) < COST_MIN or self._has_paused())
         else:
             count = vacated + GROWTH_PER_TURN
         if is_flooded and admission is not None:

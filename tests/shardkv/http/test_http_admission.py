@@ -250,6 +250,8 @@ def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements(
         assert metrics.admission.is_shedding
 
         admission.writes.limit.latency = 1.0
+        assert acceptor.allowance(is_flooded=True) == 1
+        state.connections = dict.fromkeys(range(100))
         await asyncio.sleep(2 * PAUSE_SECONDS)
         assert [acceptor.allowance(is_flooded=True) for _ in range(2)] == [1, 0]
         admission.writes.limit.latency = 0.0
