@@ -66,6 +66,8 @@ class Caller(NamedTuple):
     """Whether the caller annotated the call, which versions up to 0.7.0 never do."""
 
 
+OWN_PROCESS: Final = "own process"
+"""The source of the calls that a server makes to itself, for requests that it has admitted."""
 UNKNOWN_CALLER: Final = Caller()
 CALLER: Final = ContextVar("caller", default=UNKNOWN_CALLER)
 """Set by the transport for each handler. Only the handler's own task may rely on it."""

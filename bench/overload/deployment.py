@@ -117,7 +117,8 @@ def deployed(interface: str, build: Build, options: argparse.Namespace) -> Itera
         if interface == "redis":
             gateway = running([_gateway_command(store, port)], [port, port + 1], directory)
             (servers[GATEWAY],) = stack.enter_context(gateway)
-            probes += [(GATEWAY, f"http://{HOST}:{port + 1}{path}") for path in paths]
+            scheme = "https" if options.tls else "http"
+            probes += [(GATEWAY, f"{scheme}://{HOST}:{port + 1}{path}") for path in paths]
         checkout = (options.client_checkout or options.checkout) if interface == "python" else None
         busy, light = (
             stack.enter_context(contextlib.closing(Worker(workload, checkout or ROOT)))

@@ -7,7 +7,7 @@ would add four system calls and several loop iterations to every frame, and TLS 
 import asyncio
 from collections.abc import Collection
 
-from labrpc.calls import CALLER, describe_caller, useful_seconds
+from labrpc.calls import CALLER, OWN_PROCESS, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc.server.in_flight import ConnectionInFlight, PortClosing, internal_error
 from labrpc.grpc.server.server import GrpcServer
@@ -53,7 +53,7 @@ class LocalFirstTransport:
         now = asyncio.get_running_loop().time()
         timeout = useful_seconds(method, timeout, now)
         # The process has admitted these requests already, so it needs no advice to send less.
-        CALLER.set(describe_caller(self, method, now + timeout)._replace(is_annotated=False))
+        CALLER.set(describe_caller(OWN_PROCESS, method, now + timeout)._replace(is_annotated=False))
         try:
             async with asyncio.timeout(timeout) as limit:
                 return await handler(body)

@@ -33,6 +33,7 @@ class Backlog:
     """The evidence that one link has more operations than its group can complete in time."""
 
     def __init__(self) -> None:
+        self.may_shed = True
         self.sheds_until = -inf
         self.is_shedding = False  # As of the last reply. It spares the hot path the clock.
         self.newest_first_until = -inf
@@ -58,7 +59,7 @@ class Backlog:
             for pending in batch:
                 if pending.future.done():
                     self.on_abandoned(pending, now)
-        if self._timeouts:
+        if self._timeouts and self.may_shed:
             if now >= self.sheds_until:
                 self._rate, self._completed, self._counting_since = inf, 0, now
             self.sheds_until = now + EVIDENCE_SECONDS

@@ -159,6 +159,7 @@ class LeaderLink(Link[Pending]):
         self._gather_iterations = 0
         self._payload_limit = PAYLOAD_BYTES_MAX
         self._disk_full_batches = 0  # The number of batches that wait for free disk space.
+        self.backlog.may_shed = shared.may_shed
         self._throttle = Throttle()
         self._is_calm = True  # Whether the throttle and the backlog have nothing to do.
         self._urgent_frames = 0

@@ -56,6 +56,8 @@ class SharedState:
         self.view = view
         self.leaders = Leaders(view.members, view.refresh)
         self.budget = Budget()
+        self.may_shed = True
+        """Whether operations may fail early. A node's own client has only admitted ones."""
         self.tracer = tracer
         self.new_transport: Callable[[], Transport] | None = None
         """Creates a transport with its own connections, or is None if the client cannot."""

@@ -7,7 +7,7 @@ from math import ceil, inf
 from typing import Final, TypeVar
 
 from labrpc.admission.queue import AdmissionQueue
-from labrpc.calls import CALLER, CONTROL, UNKNOWN_CALLER, Caller
+from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
@@ -51,6 +51,7 @@ _FEATURE_NAMES: Final = {
     KV_6: "large transactions",
 }
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
+_THIS_NODE: Final = Caller(OWN_PROCESS)
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
 COST_MIN: Final = 32
@@ -113,7 +114,7 @@ class StoreService:
         return encode_reply(await self.handle_frame(frame, method, CALLER.get()))
 
     async def handle_frame(
-        self, frame: Frame, method: str = KV, caller: Caller = UNKNOWN_CALLER
+        self, frame: Frame, method: str = KV, caller: Caller = _THIS_NODE
     ) -> Reply:
         """Admit a decoded frame, have its group run it, and count its operations."""
         server = self.groups.get(frame.gid)
@@ -130,27 +131,30 @@ class StoreService:
             await self._require_feature_level(server, frame, method)
 
         queue = self.write_queue if write_bytes else self.read_queue
-        cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
-        ticket = queue.try_admit(cost, caller)
-        # Commands that unlock keys never wait, even if their frame has other commands too.
-        is_full = ticket is None and frame.is_urgent
-        if is_full:
-            ticket = queue.try_admit(cost, caller._replace(priority=CONTROL))
-        elif ticket is None:
-            ticket = await queue.wait(cost, caller)
-        if ticket is None:
-            return self._reject(server, queue, caller, size)
+        ticket, is_full = None, False
+        if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
+            cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
+            ticket = queue.try_admit(cost, caller)
+            # Commands that unlock keys never wait, even if their frame has other commands too.
+            is_full = ticket is None and frame.is_urgent
+            if is_full:
+                ticket = queue.try_admit(cost, caller._replace(priority=CONTROL))
+            elif ticket is None:
+                ticket = await queue.wait(cost, caller)
+            if ticket is None:
+                return self._reject(server, queue, caller, size)
 
         self.operations += size
         server.operation_count += size
-        started = self.metrics.clock() - ticket.waited
+        started = self.metrics.clock() - (0.0 if ticket is None else ticket.waited)
         spans = self._tracing.begin(frame) if self._tracing is not None else ()
         deadline = inf if caller.priority == CONTROL else caller.deadline
         try:
             reply = await server.handle_frame(frame, is_full=is_full, deadline=deadline)
         finally:
             self.operations -= size
-            queue.release(ticket)
+            if ticket is not None:
+                queue.release(ticket)
             if spans and self._tracing is not None:
                 self._tracing.end(frame, spans)
 
@@ -163,7 +167,7 @@ class StoreService:
         sampler.skip -= size
         if sampler.skip < 0:
             sampler.sample(frame.operations, reply.results, server.routing)
-        if queue.limit.is_engaged and caller.is_annotated:
+        if queue.limit.is_engaged and caller.is_annotated and ticket is not None:
             delay = queue.delay_of(ticket)
             if ticket.waited and delay > REPORTED_DELAY_SECONDS:
                 queue.record_backpressure()
