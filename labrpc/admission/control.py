@@ -3,7 +3,7 @@
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import COST_MIN
+from labrpc.admission.limit import FOR_REQUESTS, Targets
 from labrpc.admission.loop_lag import LoopLag
 from labrpc.admission.queue import AdmissionQueue
 
@@ -19,11 +19,11 @@ class AdmissionControl:
         self._queues: list[AdmissionQueue] = []
 
     def new_queue(
-        self, *, wait_seconds_max: float = inf, cost_min: int = COST_MIN
+        self, *, wait_seconds_max: float = inf, targets: Targets = FOR_REQUESTS
     ) -> AdmissionQueue:
         """Create a queue on the running event loop. `AdmissionQueue` describes the arguments."""
         queue = AdmissionQueue(
-            self._lag.is_lagging, wait_seconds_max=wait_seconds_max, cost_min=cost_min
+            self._lag.is_lagging, wait_seconds_max=wait_seconds_max, targets=targets
         )
         self._queues.append(queue)
         return queue

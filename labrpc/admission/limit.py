@@ -3,8 +3,8 @@
 Work is counted in *cost* units. One unit is about one operation on a small value.
 
 By Little's law, work in progress is throughput times latency. The limit is therefore the measured
-throughput times the acceptable latency, which is the latency without any queueing plus
-`TARGET_SECONDS`. That much work keeps the server busy, and more would only wait inside it.
+throughput times the acceptable latency, which is the latency without any queueing plus a
+target. That much work keeps the server busy, and more would only wait inside it.
 
 High latency alone is not overload. A slow disk or a distant replica delays a large batch no more
 than a small one, so a limit would only reduce throughput. Two rules keep them apart:
@@ -16,7 +16,7 @@ than a small one, so a limit would only reduce throughput. Two rules keep them a
 
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 TARGET_SECONDS: Final = 0.125
 """The acceptable queueing delay of admitted work."""
@@ -24,8 +24,8 @@ USUAL_SHARE_OF_PEAK: Final = 0.8
 STRETCH_MAX: Final = 1.8
 THROUGHPUT_SECONDS: Final = 0.6
 PEAK_HALF_LIFE_SECONDS: Final = 60.0
-ONSET_SECONDS: Final = 0.075
-"""The queueing delay at which a lagging loop stops admitting everything."""
+ONSET_SHARE: Final = 0.6
+"""The share of the target at which a lagging loop stops admitting everything."""
 ROUND_SECONDS: Final = 0.1
 """The least time over which throughput and latency are averaged."""
 COST_MIN: Final = 64
@@ -49,6 +49,19 @@ CALM_SECONDS: Final = 5.0
 """The limit is lifted when no request has had to wait for this long."""
 
 
+class Targets(NamedTuple):
+    """The acceptable queueing delay and the lowest limit of one kind of queue."""
+
+    seconds: float
+    cost_min: int
+
+
+FOR_FRAMES: Final = Targets(TARGET_SECONDS, COST_MIN // 2)
+"""For batches of operations, which also wait in their clients."""
+FOR_REQUESTS: Final = Targets(0.2, COST_MIN)
+"""For single requests, such as HTTP's. Their latency includes the batching in this process."""
+
+
 class ConcurrencyLimit:
     """The limit of one queue. Time is passed in.
 
@@ -62,8 +75,8 @@ class ConcurrencyLimit:
         reached_at: When a request last had to wait. The queue sets it.
     """
 
-    def __init__(self, is_lagging: Callable[[], bool], cost_min: int = COST_MIN) -> None:
-        self._cost_min = cost_min
+    def __init__(self, is_lagging: Callable[[], bool], targets: Targets = FOR_REQUESTS) -> None:
+        self._target_seconds, self._cost_min = targets
         self.cost = float(COST_MAX)
         self.is_engaged = False
         self.latency = 0.0
@@ -85,7 +98,8 @@ class ConcurrencyLimit:
 
     @property
     def acceptable_latency(self) -> float:
-        return BASELINE_FACTOR * self._baseline + TARGET_SECONDS * self._stretch
+        target = max(self._target_seconds, TARGET_SECONDS * self._stretch)
+        return BASELINE_FACTOR * self._baseline + target
 
     def queueing_delay(self, latency: float) -> float:
         """Return the part of a request's latency that is due to the load."""
@@ -107,7 +121,7 @@ class ConcurrencyLimit:
         if running >= LIGHT_COST or cost > LIGHT_COST:
             self._is_light = False
         if now - self._round_started_at >= ROUND_SECONDS:
-            self._end_round(now)
+            self._end_round(now, running)
 
     def check_onset(self, oldest_age: float, running: int, now: float) -> None:
         """Apply the limit at once if a flood keeps the loop from finishing any round.
@@ -115,10 +129,11 @@ class ConcurrencyLimit:
         Args:
             oldest_age: For how long the oldest running request has run.
         """
+        onset_seconds = ONSET_SHARE * self._target_seconds
         # Asking early starts the measurement, so that it is ready when it is needed.
-        if oldest_age < ONSET_SECONDS / 10 or not self._is_lagging():
+        if oldest_age < onset_seconds / 10 or not self._is_lagging():
             return
-        if self.queueing_delay(oldest_age) > ONSET_SECONDS:
+        if self.queueing_delay(oldest_age) > onset_seconds:
             self._engage(max(running / 2, self._cost_min), now)
 
     def _engage(self, cost: float, now: float) -> None:
@@ -126,13 +141,13 @@ class ConcurrencyLimit:
         self.reached_at = now
         self.cost = cost
 
-    def _end_round(self, now: float) -> None:
+    def _end_round(self, now: float, running: int) -> None:
         previous_latency = self.latency
         self.latency = self._total_seconds / self._finished
         self._baseline = min(self._baseline, self.latency)
         self._update_stretch(now - self._round_started_at)
         if self.is_engaged:
-            self._adjust(now)
+            self._adjust(now, running)
         elif self._is_light:
             if self.latency <= LAGGING_BASELINE_SECONDS_MAX or not self._is_lagging():
                 # A single slow round may be a pause.
@@ -174,10 +189,11 @@ class ConcurrencyLimit:
             self._engage(self._sustainable_cost(now), now)
         self._was_slow = is_slow
 
-    def _adjust(self, now: float) -> None:
+    def _adjust(self, now: float, running: int) -> None:
         is_lagging = self._is_lagging()
         # The first rounds at the minimum still include work that was admitted earlier.
-        self._rounds_at_minimum = self._rounds_at_minimum + 1 if self.cost <= self._cost_min else 0
+        is_minimal = self.cost <= self._cost_min and running <= 2 * self._cost_min
+        self._rounds_at_minimum = self._rounds_at_minimum + 1 if is_minimal else 0
         if self._rounds_at_minimum >= BASELINE_ROUNDS:
             ceiling = max(self._baseline, LAGGING_BASELINE_SECONDS_MAX) if is_lagging else inf
             self._baseline = min(self.latency, ceiling)

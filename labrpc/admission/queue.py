@@ -23,7 +23,13 @@ from itertools import count
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import COST_MIN, LIGHT_COST, TARGET_SECONDS, ConcurrencyLimit
+from labrpc.admission.limit import (
+    FOR_REQUESTS,
+    LIGHT_COST,
+    TARGET_SECONDS,
+    ConcurrencyLimit,
+    Targets,
+)
 from labrpc.calls import BULK, CONTROL, Caller
 
 BULK_CHARGE: Final = 4
@@ -91,7 +97,6 @@ class AdmissionQueue:
         wait_seconds_max: A request is rejected after this long, or at once if the queue holds that
             much work and its source already has a request there. Set this only for callers that
             retry by themselves, so that the backlog stays with them.
-        cost_min: The lowest limit.
 
     Attributes:
         queued: The number of waiting requests.
@@ -103,9 +108,9 @@ class AdmissionQueue:
         is_lagging: Callable[[], bool],
         *,
         wait_seconds_max: float = inf,
-        cost_min: int = COST_MIN,
+        targets: Targets = FOR_REQUESTS,
     ) -> None:
-        self.limit = ConcurrencyLimit(is_lagging, cost_min)
+        self.limit = ConcurrencyLimit(is_lagging, targets)
         self.queued = 0
         self.shed_at = -inf
         self._wait_seconds_max = wait_seconds_max

@@ -12,6 +12,7 @@ from labrpc.admission.limit import (
     CALM_SECONDS,
     COST_MAX,
     COST_MIN,
+    FOR_FRAMES,
     TARGET_SECONDS,
     ConcurrencyLimit,
 )
@@ -187,7 +188,7 @@ class Server:
 
     def __init__(self, *, is_lagging):
         self.is_lagging = is_lagging
-        self.limit = ConcurrencyLimit(lambda: self.is_lagging)
+        self.limit = ConcurrencyLimit(lambda: self.is_lagging, FOR_FRAMES)
         self.time = 0.0
 
     def serve(self, seconds, *, demand, rate, fixed=0.0, timeout=inf):

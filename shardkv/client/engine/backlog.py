@@ -21,6 +21,8 @@ from shardkv.client.engine.operation import TICK_SECONDS, Pending
 
 EVIDENCE_SECONDS: Final = 1.0
 """For how long the rules apply after callers have given up."""
+TIMEOUTS_MIN: Final = 16
+"""Fewer timeouts between two replies may have another cause, such as a locked key."""
 LATENCY_MARGIN: Final = 2.5
 """An operation is sent only if this multiple of the recent latency remains."""
 WAIT_SHARE_MIN: Final = 0.15
@@ -52,14 +54,21 @@ class Backlog:
         elif pending.deadline <= now + TICK_SECONDS:
             self._timeouts += 1
 
-    def on_reply(self, batch: Sequence[Pending], latency: float, now: float) -> None:
-        """Record a reply, before its results are delivered."""
+    def on_reply(
+        self, batch: Sequence[Pending], latency: float, now: float, *, is_throttled: bool = False
+    ) -> None:
+        """Record a reply, before its results are delivered.
+
+        Args:
+            is_throttled: Whether the node has reported overload.
+        """
         self.latency += SMOOTHING * (latency - self.latency)
         if batch[0].future.done():
             for pending in batch:
                 if pending.future.done():
                     self.on_abandoned(pending, now)
-        if self._timeouts and self.may_shed:
+        is_confirmed = is_throttled or now < self.sheds_until
+        if self._timeouts >= (1 if is_confirmed else TIMEOUTS_MIN) and self.may_shed:
             if now >= self.sheds_until:
                 self._rate, self._completed, self._counting_since = inf, 0, now
             self.sheds_until = now + EVIDENCE_SECONDS

@@ -496,13 +496,15 @@ class LeaderLink(Link[Pending]):
         if reply.status is _ANSWERED and _BUSY not in reply.results:
             steps = self._steps if self.backlog.is_shedding else 1
             throttle.on_success(attempt.load, attempt.seconds, delay, steps)
+        elif reply.status is Status.BUSY and 0 < delay < RETRY_SECONDS:
+            throttle.spend_retry_token()  # The node has no queue, but a deadline had passed.
         elif reply.status in (_ANSWERED, Status.BUSY):
             pause = (delay or RETRY_SECONDS) * self._rng.uniform(1, 2)
             throttle.on_rejection(attempt.load, now + pause)
         else:
             return
         self._replied_at = now
-        self.backlog.on_reply(batch, attempt.seconds, now)
+        self.backlog.on_reply(batch, attempt.seconds, now, is_throttled=throttle.is_active)
         has_evidence = self.backlog.is_shedding or now < self.backlog.newest_first_until
         self._is_calm = throttle.is_at_rest and not has_evidence
         if throttle.is_active and not was_active:

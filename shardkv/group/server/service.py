@@ -6,6 +6,7 @@ from functools import partial
 from math import ceil, inf
 from typing import Final, TypeVar
 
+from labrpc.admission.limit import FOR_FRAMES
 from labrpc.admission.queue import AdmissionQueue
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
@@ -54,8 +55,6 @@ INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
-COST_MIN: Final = 32
-"""The lowest admission limit. A frame has fewer stages to fill than, say, an HTTP request."""
 WAIT_SECONDS_MAX: Final = 0.5
 """How long a frame waits for admission. After twice as long, its client would resend it."""
 
@@ -81,7 +80,7 @@ class StoreService:
         self._tracing = services.tracing
         self._loop = asyncio.get_running_loop()
         new_queue = partial(
-            self.metrics.admission.new_queue, wait_seconds_max=WAIT_SECONDS_MAX, cost_min=COST_MIN
+            self.metrics.admission.new_queue, wait_seconds_max=WAIT_SECONDS_MAX, targets=FOR_FRAMES
         )
         # Reads have their own queue, so that a slow disk does not delay them.
         self.read_queue = new_queue()

@@ -7,6 +7,8 @@ from typing import TypeVar
 
 import pytest
 
+from labrpc.admission.limit import COST_MAX
+from labrpc.calls import Caller
 from labrpc.errors import Refused
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -247,12 +249,12 @@ def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
         node = cluster.leader(ONE)
         assert node is not None and node.assembly is not None
         service = node.assembly.service
-        service.operations = 8192 - 1
+        ticket = service.read_queue.try_admit(COST_MAX, Caller())
 
         reply = await ask(stranger, str(node.address), Get(b"k"), Get(b"l"))
 
         assert reply.status is Status.BUSY
-        service.operations = 0
+        service.read_queue.discard(ticket)
         assert (await ask(stranger, str(node.address), Get(b"k"))).status is Status.ANSWERED
         assert service.operations == 0
 
