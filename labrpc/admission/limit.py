@@ -24,7 +24,7 @@ USUAL_SHARE_OF_PEAK: Final = 0.8
 STRETCH_MAX: Final = 1.8
 THROUGHPUT_SECONDS: Final = 0.6
 PEAK_HALF_LIFE_SECONDS: Final = 60.0
-ONSET_SHARE: Final = 0.6
+ONSET_SHARE: Final = 0.4
 """The share of the target at which a lagging loop stops admitting everything."""
 ROUND_SECONDS: Final = 0.1
 """The least time over which throughput and latency are averaged."""

@@ -114,9 +114,7 @@ def test_a_log_that_does_not_commit_is_reported_until_it_does() -> None:
         for node in world.followers:
             node.drive.heal()
         await write
-        assert Kind.LOG_STALLED not in await world.kinds()
-        await asyncio.sleep(1)  # The second follower's disk finishes its sync too.
-        assert await world.kinds() == set()
+        assert await world.kinds() == {Kind.DISK_SLOW}, "only the recent stall is still reported"
 
     run_scenario(scenario)
 

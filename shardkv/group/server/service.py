@@ -7,7 +7,7 @@ from math import ceil, inf
 from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
-from labrpc.admission.queue import AdmissionQueue
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -186,7 +186,8 @@ class StoreService:
         if not caller.is_annotated:
             return reply
         # Without a queue, only one operation's deadline has passed, and the others need not wait.
-        return _with_delay(reply, queue.retry_seconds if queue.delay else 0.0)
+        has_queue = queue.has_shed_within(PRESSURE_SECONDS)
+        return _with_delay(reply, queue.retry_seconds if has_queue else 0.0)
 
     async def _require_feature_level(self, server: GroupServer, frame: Frame, method: str) -> None:
         """Raise the group's feature level as `method` requires, or tell the client what blocks it.
