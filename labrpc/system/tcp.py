@@ -32,10 +32,13 @@ def is_listening(connection: socket.socket) -> bool:
 
 
 def unread_bytes(descriptor: int) -> int:
-    import fcntl
-    import termios
+    count = bytes(4)
+    if sys.platform != "win32":  # Windows has no suspended sockets.
+        import fcntl
+        import termios
 
-    return int.from_bytes(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)), sys.byteorder)
+        count = fcntl.ioctl(descriptor, termios.FIONREAD, count)
+    return int.from_bytes(count, sys.byteorder)
 
 
 def reset(connection: socket.socket) -> None:
