@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from email.utils import formatdate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from labrpc.system.resources import open_file_limit
 from shardkv.http.limits import (
@@ -11,9 +11,6 @@ from shardkv.http.limits import (
     EVICTABLE_AFTER_SECONDS,
 )
 from shardkv.node.open_files import connection_limits
-
-if TYPE_CHECKING:
-    from shardkv.http.connection import HttpConnection
 
 CHECK_SECONDS: Final = 1.0
 """Interval for checking that clients are receiving their responses, while any are connected."""
@@ -30,6 +27,22 @@ They may use more until the port is full, because every connection starts out un
 """
 
 
+class ManagedConnection(Protocol):
+    """What a server needs from each `HttpConnection`, which documents these members."""
+
+    idle_since: float | None
+
+    def is_silent(self, now: float) -> bool: ...
+
+    def check_timeouts(self, now: float) -> None: ...
+
+    def shutdown(self) -> None: ...
+
+    def close(self) -> None: ...
+
+    def abort(self) -> None: ...
+
+
 class ServerState:
     """State shared by all connections of one server."""
 
@@ -38,11 +51,11 @@ class ServerState:
         self._date_at = float("-inf")
         self._date_line = b""
         self._is_check_scheduled = False
-        self.connections: dict[HttpConnection, None] = {}
+        self.connections: dict[ManagedConnection, None] = {}
         self.connections_max = min(
             CONNECTIONS_MAX, connection_limits(open_file_limit(), tls=False).http
         )
-        self.unauthenticated: dict[HttpConnection, None] = {}
+        self.unauthenticated: dict[ManagedConnection, None] = {}
         """The connections on which no user has logged in, oldest first."""
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.refused: dict[str, int] = {}

@@ -718,6 +718,8 @@ def _transport_error(error: ShardKVError) -> RpcError:
     code, text = error_row(error).grpc_code, str(error)
     if code == "DEADLINE_EXCEEDED":
         return Unknown(text)
+    if isinstance(error, Overloaded):  # `RequestShed` is an `Unavailable` too.
+        return Refused(code, text)
     if isinstance(error, Unavailable | Closed):  # If the node is stopping, another one may serve.
         return Unreachable(text)
     if isinstance(error, ValueTooLong):

@@ -7,7 +7,7 @@ from math import ceil, inf
 from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
-from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -151,9 +151,7 @@ class StoreService:
         try:
             reply = await server.handle_frame(frame, is_full=is_full, deadline=deadline)
         finally:
-            self.operations -= size
-            if ticket is not None:
-                queue.release(ticket)
+            self._end_frame(size, queue, ticket)
             if spans and self._tracing is not None:
                 self._tracing.end(frame, spans)
 
@@ -172,6 +170,11 @@ class StoreService:
                 queue.record_backpressure()
             return _with_delay(reply, delay)
         return reply
+
+    def _end_frame(self, operations: int, queue: AdmissionQueue, ticket: Ticket | None) -> None:
+        self.operations -= operations
+        if ticket is not None:
+            queue.release(ticket)
 
     def count_shed(self, caller: Caller, operations: int) -> None:
         """Count operations that admission control has rejected."""

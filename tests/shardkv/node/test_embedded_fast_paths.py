@@ -522,7 +522,7 @@ def test_a_timeout_is_definite_only_if_the_first_attempt_failed_definitely(
 
     monkeypatch.setattr(reads_of(kv).server.rsm, "submit_frame", failing)
 
-    assert outcome_of(partial(kv.put, "k", "new", timeout=0.01))[0] is reported
+    assert issubclass(outcome_of(partial(kv.put, "k", "new", timeout=0.01))[0], reported)
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ outcome-unknown 504 DEADLINE_EXCEEDED Unknown
 
 overloaded 429 RESOURCE_EXHAUSTED Refused
 | retry-after: 7
-    Overloaded
+    Overloaded RequestShed
 
 overloaded 429 UNAVAILABLE Refused
 | retry-after: 1
