@@ -20,7 +20,7 @@ from raft.host.host import CompactionConfig, Host
 from raft.host.snapshot_stream import SnapshotChunk, SnapshotReceiver
 from raft.types import GroupId, Index, ReplicaId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.group.server.group import GroupServer
+from shardkv.group.server.service import StoreService
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
@@ -149,16 +149,16 @@ def one_hand_over_at_a_time(patch: Patch) -> None:
 
 def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
     """Process frames from an unbounded queue, including those of clients that have given up."""
-    answer = GroupServer.handle_frame
-    free_at: dict[GroupServer, float] = {}
+    answer = StoreService.handle_frame
+    free_at: dict[tuple[StoreService, GroupId], float] = {}
 
-    async def broken(self: GroupServer, frame: Frame, **options) -> Reply:
-        now = asyncio.get_running_loop().time()
-        free_at[self] = max(free_at.get(self, 0.0), now) + 0.25
-        await asyncio.sleep(free_at[self] - now)
-        return await answer(self, frame, **options)
+    async def broken(self: StoreService, frame: Frame, method: str, caller: object) -> Reply:
+        now, replica = asyncio.get_running_loop().time(), (self, frame.gid)
+        free_at[replica] = max(free_at.get(replica, 0.0), now) + 0.25
+        await asyncio.sleep(free_at[replica] - now)
+        return await answer(self, frame, method)  # Without a caller, there is no admission control.
 
-    patch.setattr(GroupServer, "handle_frame", broken)
+    patch.setattr(StoreService, "handle_frame", broken)
 
 
 @pytest.mark.parametrize(
