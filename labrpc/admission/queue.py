@@ -46,6 +46,8 @@ STUCK_FACTOR: Final = 4
 It waits for something other than this server, such as a group without a quorum, and must not block
 the requests that could succeed.
 """
+LARGE_COST: Final = 128
+"""A single request of this cost can make the event loop lag."""
 CHECK_SECONDS: Final = 0.1
 
 
@@ -111,6 +113,7 @@ class AdmissionQueue:
         targets: Targets = FOR_REQUESTS,
     ) -> None:
         self.limit = ConcurrencyLimit(is_lagging, targets)
+        self._is_lagging = is_lagging
         self.queued = 0
         self.shed_at = -inf
         self._wait_seconds_max = wait_seconds_max
@@ -152,6 +155,8 @@ class AdmissionQueue:
         if self._running_cost > LIGHT_COST and not self.limit.is_engaged:
             oldest = next(iter(self._running))
             self.limit.check_onset(now - oldest.started_at, self._running_cost, now)
+        elif cost > LARGE_COST:
+            self._is_lagging()  # Start measuring, so that the next request finds a result.
         must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
         if must_wait and caller.priority != CONTROL:
             return None
