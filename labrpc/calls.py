@@ -1,4 +1,4 @@
-"""The priority and the deadline of a call, on their way from the caller to the handler.
+"""Passes a call's priority and deadline from the caller to the handler.
 
 Both are optional, and `Transport.call` and `CallHandler` do not mention them. A transport that
 knows nothing about them, or that only wraps another one, therefore works unchanged.

@@ -85,7 +85,7 @@ class HttpAdmission:
     def source_of_waiting(self, request: Request, user: str) -> object:
         """Record that a request has to wait, and return the source whose share it uses.
 
-        A connection is no use as a source, since a client opens one for each concurrent request.
+        Connections do not identify clients, because a client opens one per concurrent request.
         """
         now, peer = self.loop.time(), request.connection.peer
         if now - self._waited_at > EPISODE_GAP_SECONDS:

@@ -234,7 +234,7 @@ class Turns:
     async def _wait(self, cost: int, words: Sequence[bytes]) -> None:
         admission, queue = self._admission, self._queue
         now = admission.waited_at = admission.loop.time()
-        # A connection is no use as a source, since a pool opens one for each concurrent command.
+        # Connections do not identify clients, because a pool opens one per concurrent command.
         is_rested = now - self._idle_since >= RESTED_SECONDS
         source = self._owner.identity(), class_of_key(words[1] if words[1:] else b""), is_rested
         is_accumulating = _name_of(words) in ACCUMULATING

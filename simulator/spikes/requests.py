@@ -42,7 +42,7 @@ class Requests:
         self._numbers = count(1)
         self._history = History()
         self._steps: list[Step] = []
-        self._rejected: set[bytes] = set()  # the names of the writes that definitely failed
+        self._rejected: set[bytes] = set()  # the values of the writes that definitely failed
         self._lists_by_group: list[list[bytes]] = []
         self._latest_lists = LISTS[:2]
 
