@@ -76,6 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--quick", action="store_true", help="short phases and no --points: 25 s per interface")
     add("--capacity", type=_positive, help="use this rate instead of the measured capacity")
     add("--tls", action="store_true", help="use TLS, and a user with a password for each client")
+    add("--one-address", action="store_true", help="send all traffic from the same IP address")
     add("--http-deadline", action="store_true", help="send the timeout with each HTTP request")
     add("--checkout", type=Path, help="run the servers and the Python client from this checkout")
     add("--client-checkout", type=Path, help="run the Python client from this checkout instead")

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from bench.builds import ROOT, BenchmarkError, Build
 from bench.cpu_quota import CpuQuota, cpu_quota
+from bench.overload.pool import OTHER_HOST
 from bench.overload.workload import Workload
 from bench.peers.processes import running
 from bench.stores import HOST, NODES, PREFIX, Cluster, Etcd, Shardkv, make_certificates
@@ -173,6 +174,7 @@ def _workloads(
             timeout=options.timeout,
             tries=tries,
             http_deadline=options.http_deadline,
+            source=OTHER_HOST if name == "light" and not options.one_address else None,
             ca=store.tls.ca if store.tls else None,
         )
         yield _with_login(workload, store, name) if store.tls else workload

@@ -11,6 +11,7 @@ from bench.measuring import CpuWatch, cpu_seconds
 from bench.overload.deployment import Deployment
 from bench.overload.load import BUCKETS_PER_SECOND, Phase, Tally, recovery_seconds
 from bench.overload.monitors import peak_memory, probing
+from bench.overload.pool import OTHER_HOST
 
 CALLERS: Final = (16, 128, 512, 2048)
 """The steps of the closed loop. More callers allow larger batches, and so a higher rate."""
@@ -34,11 +35,13 @@ class Experiment:
         self._deployment = deployment
         self._options = options
         self._ca = deployment.store.tls.ca if deployment.store.tls else None
+        self._source = None if options.one_address else OTHER_HOST
 
     def run(self) -> dict[str, Any]:
         """Return the figures for the result file."""
         options = self._options
-        with probing(self._deployment.probes, self._ca):  # They use CPU time during the spike too.
+        # The probes use CPU time during the spike too.
+        with probing(self._deployment.probes, self._ca, self._source):
             best = max(self._saturate(), key=lambda step: step["per_second"])
             # The best short step is one without a compaction, which no spike can match.
             best = self._closed_loop(best["callers"], options.spike_seconds / 2)
@@ -95,7 +98,7 @@ class Experiment:
         terms = store.terms()
         self._drain()
         with (
-            probing(deployment.probes, self._ca) as probes,
+            probing(deployment.probes, self._ca, self._source) as probes,
             peak_memory(deployment.servers) as memory,
         ):
             phases = dict(zip(plan, self._offer(capacity, list(plan.values())), strict=True))

@@ -20,13 +20,16 @@ PROBE_INTERVAL_SECONDS: Final = 1.0
 MEMORY_INTERVAL_SECONDS: Final = 0.2
 
 
-def probe(url: str, tls: ssl.SSLContext | None = None) -> str | None:
+def probe(url: str, tls: ssl.SSLContext | None = None, source: str | None = None) -> str | None:
     """Request a URL on a new connection, and return the kind of failure or None."""
     parts, timeout, began = urlsplit(url), PROBE_TIMEOUT_SECONDS, time.monotonic()
+    address = (source, 0) if source else None
     connection = (
-        http.client.HTTPSConnection(parts.netloc, timeout=timeout, context=tls)
+        http.client.HTTPSConnection(
+            parts.netloc, timeout=timeout, source_address=address, context=tls
+        )
         if parts.scheme == "https"
-        else http.client.HTTPConnection(parts.netloc, timeout=timeout)
+        else http.client.HTTPConnection(parts.netloc, timeout=timeout, source_address=address)
     )
     try:
         with contextlib.closing(connection):
@@ -41,13 +44,15 @@ def probe(url: str, tls: ssl.SSLContext | None = None) -> str | None:
 
 
 @contextlib.contextmanager
-def probing(probes: Sequence[tuple[str, str]], ca: str | None) -> Iterator[list[str | None]]:
+def probing(
+    probes: Sequence[tuple[str, str]], ca: str | None, source: str | None = None
+) -> Iterator[list[str | None]]:
     """Probe each server's URLs, and yield the growing list of outcomes. None is a success."""
     outcomes: list[str | None] = []
     tls = ssl.create_default_context(cafile=ca) if ca else None
 
     def record(server: str, url: str) -> None:
-        failure = probe(url, tls)
+        failure = probe(url, tls, source)
         outcomes.append(failure and f"{server} {urlsplit(url).path} {failure}")
 
     with _repeating([partial(record, *each) for each in probes], PROBE_INTERVAL_SECONDS):

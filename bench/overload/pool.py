@@ -14,6 +14,8 @@ Outcome: TypeAlias = asyncio.Future[str | None]
 """The kind of error of a request, or None if it succeeded."""
 
 HOST: Final = "127.0.0.1"
+OTHER_HOST: Final = "127.0.0.2"
+"""The source address of traffic that would not come from the busy client's host."""
 TIMEOUT: Final = "timeout"
 CONNECT_TIMEOUT: Final = "connect timeout"
 CLOSED: Final = "connection closed"
@@ -77,11 +79,16 @@ class Pool:
     """Uses the connection that became available last, or opens one if all are busy."""
 
     def __init__(
-        self, new: Callable[[], Connection], port: int, tls: ssl.SSLContext | None = None
+        self,
+        new: Callable[[], Connection],
+        port: int,
+        tls: ssl.SSLContext | None = None,
+        source: str | None = None,
     ) -> None:
         self._new = new
         self._port = port
         self._tls = tls
+        self._source = (source, 0) if source else None
         self._loop = asyncio.get_running_loop()
         self._available: list[Connection] = []
 
@@ -130,7 +137,9 @@ class Pool:
 
     async def _open(self, connection: Connection) -> None:
         try:
-            await self._loop.create_connection(lambda: connection, HOST, self._port, ssl=self._tls)
+            await self._loop.create_connection(
+                lambda: connection, HOST, self._port, ssl=self._tls, local_addr=self._source
+            )
         except OSError as error:
             is_local = error.errno in (errno.EMFILE, errno.EADDRNOTAVAIL)
             connection.opening = None

@@ -37,7 +37,7 @@ def pooled(workload: Workload) -> tuple[Attempt, Pool]:
         encode, new = _redis, partial(RedisConnection, value_bytes, replies, login)
     else:
         encode, new = _http, partial(HttpConnection, value_bytes)
-    value, pool = workload.value(), Pool(new, workload.port, tls)
+    value, pool = workload.value(), Pool(new, workload.port, tls, workload.source)
     requests = [encode(workload, workload.keys_of(n), value) for n in range(workload.keys)]
     return lambda number, timeout: pool.call(requests[number % len(requests)], timeout), pool
 

@@ -21,6 +21,8 @@ class Workload:
     timeout: float
     tries: int
     http_deadline: bool = False
+    source: str | None = None
+    """The address from which to connect. The Python client always uses the default."""
     ca: str | None = None
     user: str | None = None
     password: str | None = None

@@ -132,6 +132,13 @@ def _method(load: Found) -> Section:
         "timeout. gRPC clients send up to 100 calls on a connection, with deadlines, and cancel "
         "those that time out. HTTP and gRPC clients connect to the leader. The light client is "
         "another process that sends up to 20 requests a second to the same interface, with one try."
+        + (
+            " All traffic comes from one IP address."
+            if load["one_address"]
+            else " The probes, and a light HTTP, gRPC or Redis client, use another IP address than "
+            "the busy client. With `--one-address`, their new HTTP and Redis connections mostly "
+            "fail during the spike, because the server throttles the address."
+        )
         + (" All clients use TLS and log in with passwords." if load["tls"] else "")
     )
     yield (

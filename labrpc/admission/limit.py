@@ -21,9 +21,14 @@ from typing import Final, NamedTuple
 TARGET_SECONDS: Final = 0.125
 """The acceptable queueing delay of admitted work."""
 USUAL_SHARE_OF_PEAK: Final = 0.8
+ROUND_SHARE_OF_PEAK_MAX: Final = 1.3
+"""A large batch that finishes in a short round overstates the throughput."""
+FLOOR_SHARE: Final = 0.7
+"""A dip in throughput lowers the limit to no less than this share of its usual value."""
 STRETCH_MAX: Final = 1.8
 THROUGHPUT_SECONDS: Final = 0.6
-PEAK_HALF_LIFE_SECONDS: Final = 60.0
+PEAK_HALF_LIFE_SECONDS: Final = 6.0
+"""Long enough to bridge a compaction, and short enough to follow a lasting loss of capacity."""
 ONSET_SHARE: Final = 0.4
 """The share of the target at which a lagging loop stops admitting everything."""
 ROUND_SECONDS: Final = 0.1
@@ -57,7 +62,7 @@ class Targets(NamedTuple):
 
 
 FOR_FRAMES: Final = Targets(TARGET_SECONDS, COST_MIN // 2)
-"""For batches of operations, which also wait in their clients."""
+"""For batches of operations, which also wait in their clients, and for gRPC's waves of calls."""
 FOR_REQUESTS: Final = Targets(0.2, COST_MIN)
 """For single requests, such as HTTP's. Their latency includes the batching in this process."""
 
@@ -84,6 +89,7 @@ class ConcurrencyLimit:
         self._is_lagging = is_lagging
         self._baseline = 0.0
         self._rounds_at_minimum = 0
+        self._is_at_floor = False
         self._was_slow = False
         self._throughput = 0.0
         self._peak_throughput = 0.0
@@ -100,6 +106,17 @@ class ConcurrencyLimit:
     def acceptable_latency(self) -> float:
         target = max(self._target_seconds, TARGET_SECONDS * self._stretch)
         return BASELINE_FACTOR * self._baseline + target
+
+    @property
+    def usual_throughput(self) -> float:
+        """The cost per second that the server has recently sustained, apart from dips."""
+        return USUAL_SHARE_OF_PEAK * self._peak_throughput
+
+    @property
+    def _floor(self) -> float:
+        """The lowest limit. In a dip, a round may take the acceptable latency at any size."""
+        usual_cost = self.usual_throughput * TARGET_SECONDS
+        return min(max(self._cost_min, FLOOR_SHARE * usual_cost), COST_MAX)
 
     def queueing_delay(self, latency: float) -> float:
         """Return the part of a request's latency that is due to the load."""
@@ -170,12 +187,13 @@ class ConcurrencyLimit:
         self._throughput += weight * (self._finished / seconds - self._throughput)
         faded = self._peak_throughput * 0.5 ** (seconds / PEAK_HALF_LIFE_SECONDS)
         self._peak_throughput = max(faded, self._throughput)
-        shortfall = max(1.0, USUAL_SHARE_OF_PEAK * self._peak_throughput / self._throughput)
+        shortfall = max(1.0, self.usual_throughput / self._throughput)
         self._stretch = min(shortfall, STRETCH_MAX) if self.is_engaged else 1.0
 
     def _sustainable_cost(self, now: float) -> float:
         throughput = self._finished / (now - self._round_started_at)
-        return min(max(throughput * self.acceptable_latency, self._cost_min), COST_MAX)
+        throughput = min(throughput, ROUND_SHARE_OF_PEAK_MAX * self._peak_throughput)
+        return min(max(throughput * self.acceptable_latency, self._floor), COST_MAX)
 
     def _engage_if_overloaded(self, now: float) -> None:
         """Apply the limit after two slow rounds. One may be a pause that is already over."""
@@ -192,7 +210,7 @@ class ConcurrencyLimit:
     def _adjust(self, now: float, running: int) -> None:
         is_lagging = self._is_lagging()
         # The first rounds at the minimum still include work that was admitted earlier.
-        is_minimal = self.cost <= self._cost_min and running <= 2 * self._cost_min
+        is_minimal = self._is_at_floor and running <= 2 * self._floor
         self._rounds_at_minimum = self._rounds_at_minimum + 1 if is_minimal else 0
         if self._rounds_at_minimum >= BASELINE_ROUNDS:
             ceiling = max(self._baseline, LAGGING_BASELINE_SECONDS_MAX) if is_lagging else inf
@@ -209,3 +227,4 @@ class ConcurrencyLimit:
         else:
             self.is_engaged = self._was_slow = False
             self.cost = float(COST_MAX)
+        self._is_at_floor = self.cost <= self._floor

@@ -5,7 +5,8 @@ concerns only this attempt. The caller must remember whether an earlier one may 
 
 Below the limit (`limit.py`), requests start at once. Above it:
 
-- **Control requests never wait.**
+- **Control requests never wait,** and neither do those of a source that asks for far less than an
+  equal share (`light_sources.py`).
 - **Sources share the server equally** (start-time fair queueing; Goyal et al., SIGCOMM 1996). A
   source that uses less than its share goes to the front. Bulk work gets a fraction of a share.
 - **A request is rejected when it can no longer meet its deadline,** early enough for the rejection
@@ -23,6 +24,7 @@ from itertools import count
 from math import inf
 from typing import Final
 
+from labrpc.admission.light_sources import LightSources
 from labrpc.admission.limit import (
     FOR_REQUESTS,
     LIGHT_COST,
@@ -30,7 +32,7 @@ from labrpc.admission.limit import (
     ConcurrencyLimit,
     Targets,
 )
-from labrpc.calls import BULK, CONTROL, Caller
+from labrpc.calls import BULK, CONTROL, NORMAL, Caller
 
 BULK_CHARGE: Final = 4
 """Bulk work is charged this multiple of its cost."""
@@ -54,7 +56,7 @@ CHECK_SECONDS: Final = 0.1
 class Ticket:
     """The permission to run one request. Pass it to `AdmissionQueue.release` afterward."""
 
-    __slots__ = ("cost", "deadline", "load", "started_at", "waited")
+    __slots__ = ("cost", "deadline", "is_light", "load", "started_at", "waited")
 
     def __init__(self, cost: int, deadline: float, started_at: float, running: int) -> None:
         self.cost = cost
@@ -62,6 +64,7 @@ class Ticket:
         self.deadline = deadline
         self.started_at = started_at
         self.waited = 0.0
+        self.is_light = False
 
 
 class _Flow:
@@ -121,6 +124,7 @@ class AdmissionQueue:
         self._running: dict[Ticket, None] = {}  # Oldest first.
         self._running_cost = 0
         self._queued_cost = 0
+        self._light_sources = LightSources()
         self._flows: dict[tuple[object, int], _Flow] = {}
         self._schedule: list[tuple[int, int, _Flow]] = []  # A heap with one item for each flow.
         self._sequence = count()
@@ -157,10 +161,12 @@ class AdmissionQueue:
             self.limit.check_onset(now - oldest.started_at, self._running_cost, now)
         elif cost > LARGE_COST:
             self._is_lagging()  # Start measuring, so that the next request finds a result.
-        must_wait = self._running_cost >= self.limit.cost or caller.deadline <= now
-        if must_wait and caller.priority != CONTROL:
+        is_light = self.limit.is_engaged and self._is_light(cost, caller, now)
+        is_full = self._running_cost >= self.limit.cost and not is_light
+        if (is_full or caller.deadline <= now) and caller.priority != CONTROL:
             return None
         ticket = Ticket(cost, caller.deadline, now, self._running_cost)
+        ticket.is_light = is_light
         self._running[ticket] = None
         self._running_cost += cost
         return ticket
@@ -219,6 +225,11 @@ class AdmissionQueue:
         return ticket.waited + min(delay, TARGET_SECONDS * max(1.0, ticket.load / self.limit.cost))
 
     # Scheduling
+
+    def _is_light(self, cost: int, caller: Caller, now: float) -> bool:
+        throughput = self.limit.usual_throughput
+        is_light = self._light_sources.record(caller.source, cost, throughput, now)
+        return is_light and cost <= LIGHT_COST and caller.priority == NORMAL
 
     def _flow_of(self, caller: Caller) -> _Flow:
         key = caller.source, caller.priority

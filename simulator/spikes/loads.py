@@ -24,7 +24,8 @@ class Load:
     timeout: float = 0.5
     tries: int = 3
     light_rate: float = 10.0
-    """The light client's requests per second, which must be well below a busy client's."""
+    """The light client's requests per second, which must be well below an equal share."""
+    light_success_min: float = 0.99
     is_burst: bool = False
     """Whether all requests start at the same instant."""
     has_bulk_work: bool = False
@@ -40,7 +41,8 @@ LOADS: Final[Mapping[str, Load]] = {
     "transactions": Load(request="transaction"),
     "cross-group": Load(request="transaction", groups=2, concurrency=24),
     "one-client": Load(clients=1),
-    "many-clients": Load(clients=200, light_rate=1.5),
+    # An equal share is under one request per timeout, so the queue cannot tell who is light.
+    "many-clients": Load(clients=200, light_rate=0.5, light_success_min=0.8),
     "patient": Load(clients=1, ttl=600.0, timeout=10.0, tries=1, registers=6000),
     "burst": Load(timeout=10.0, tries=1, registers=2000, is_burst=True),
     "bulk": Load(has_bulk_work=True),

@@ -69,7 +69,9 @@ class Report:
             _none("O3", "elections", self.elections),
             _none("O4", "failed status and operator calls", ", ".join(calls)),
             _none("O5", "lost locks and leases", ", ".join(self.lost)),
-            _at_least("O6", "successes of the light client", self.light_success, SUCCESS_MIN),
+            _at_least(
+                "O6", "successes of the light client", self.light_success, load.light_success_min
+            ),
         ]
         if load.is_burst:
             rows.append(_none("O8", "failed requests of the burst", self.failed_requests))

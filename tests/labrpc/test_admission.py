@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from labrpc.admission.control import SHEDDING_SECONDS, AdmissionControl
+from labrpc.admission.light_sources import TOTAL_SHARE, LightSources
 from labrpc.admission.limit import (
     CALM_SECONDS,
     COST_MAX,
@@ -17,6 +18,7 @@ from labrpc.admission.limit import (
     ConcurrencyLimit,
 )
 from labrpc.admission.queue import AdmissionQueue
+from labrpc.admission.time_slice import SLICE_SECONDS, TimeSlice
 from labrpc.calls import BULK, CONTROL, Caller
 from labrpc.sim.loop import run
 
@@ -224,6 +226,20 @@ def test_a_dip_in_throughput_does_not_shrink_the_batches():
     assert server.serve(3, demand=4000, rate=5000, fixed=TARGET_SECONDS) > 0.7 * usual
 
 
+def test_a_dip_that_makes_every_round_too_slow_does_not_collapse_the_limit():
+    server = Server(is_lagging=True)
+    usual = server.serve(5, demand=4000, rate=5000, fixed=0.02)
+
+    assert server.serve(3, demand=4000, rate=5000, fixed=0.35) > usual / 3
+
+
+def test_the_limit_follows_a_lasting_loss_of_capacity():
+    server = Server(is_lagging=True)
+    server.serve(5, demand=4000, rate=5000)
+
+    assert server.serve(20, demand=4000, rate=500, timeout=0.5) <= 500 * 0.25
+
+
 def test_a_slow_disk_does_not_limit_patient_callers():
     server = Server(is_lagging=False)
     server.serve(20, demand=2000, rate=50_000, fixed=0.8)
@@ -262,3 +278,49 @@ async def test_a_flood_is_limited_before_any_request_finishes_if_the_loop_lags(i
     await asyncio.sleep(2 * TARGET_SECONDS)
 
     assert (queue.try_admit(1, Caller()) is None) is is_lagging
+
+
+@in_virtual_time
+async def test_only_a_light_source_skips_a_full_queue():
+    server, queue = Server(is_lagging=True), AdmissionQueue(lambda: True)
+    server.serve(5, demand=4000, rate=5000)
+    queue.limit = server.limit
+    assert queue.try_admit(4000, Caller("busy"))
+
+    assert queue.try_admit(2, Caller("busy")) is None
+    assert queue.try_admit(2, Caller("light")).is_light
+    assert queue.try_admit(2, Caller("light", deadline=now())) is None
+    assert queue.try_admit(2, Caller("light", priority=BULK)) is None
+
+
+def test_a_busy_source_is_not_light_until_it_has_paused():
+    sources = LightSources()
+
+    assert not sources.record("busy", 500, 1000, now=0.0)
+    assert not sources.record("busy", 1, 1000, now=1.5)
+    assert sources.record("busy", 1, 1000, now=3.0)
+
+
+def test_new_connections_together_get_only_the_share_of_light_sources():
+    sources = LightSources()
+
+    assert sum(sources.record(n, 1, 1000, now=0.0) for n in range(400)) == TOTAL_SHARE * 1000
+
+
+@in_virtual_time
+async def test_other_callbacks_run_between_the_slices_of_a_burst():
+    steps = []
+    time_slice = TimeSlice(lambda: steps.count("x") * 0.4 * SLICE_SECONDS)
+
+    async def decode():
+        await time_slice.wait()
+        steps.append("x")
+
+    async def heartbeat():
+        while steps.count("x") < 9:
+            steps.append(" ")
+            await asyncio.sleep(0)
+
+    await asyncio.gather(heartbeat(), *[decode() for _ in range(9)])
+
+    assert "".join(steps).split() == ["xxx"] * 3

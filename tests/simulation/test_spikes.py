@@ -18,7 +18,13 @@ from simulator.spikes.run import SPIKE_SECONDS, SpikeRun, play
 
 pytestmark = [pytest.mark.slow, pytest.mark.patches]
 
-SHORT = [("puts", 6, 1), ("large", 6, 1), ("bulk", 2, 1), ("transaction-faults", 3, 1)]
+SHORT = [
+    ("puts", 6, 1),
+    ("large", 6, 1),
+    ("burst", 10, 1),
+    ("bulk", 2, 1),
+    ("transaction-faults", 3, 1),
+]
 # The gate runs only the first of these, which is the load that the targets describe.
 FULL = [
     pytest.param(name, SPIKE_SECONDS, seed, marks=pytest.mark.release)

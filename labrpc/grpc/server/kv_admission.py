@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from labrpc.admission.control import AdmissionControl
+from labrpc.admission.limit import FOR_FRAMES
 from labrpc.admission.loop_lag import LoopLag
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
 from labrpc.calls import Caller
@@ -43,7 +44,9 @@ class KvAdmission:
     """The queues of one port. Each connection is one source."""
 
     def __init__(self, hooks: AdmissionHooks, connections: PortConnections) -> None:
-        self.queues = {workload: hooks.control.new_queue() for workload in Workload}
+        self.queues = {
+            workload: hooks.control.new_queue(targets=FOR_FRAMES) for workload in Workload
+        }
         self.lag = LoopLag()
         self.guard = FloodGuard(connections, self.lag.is_lagging)
         self.bytes_per_cost = hooks.bytes_per_cost

@@ -27,7 +27,10 @@ LATENCY_MARGIN: Final = 2.5
 """An operation is sent only if this multiple of the recent latency remains."""
 WAIT_SHARE_MIN: Final = 0.15
 """An operation that has used less than this share of its timeout is always sent."""
-RATE_SECONDS: Final = 0.25
+RATE_SECONDS_MIN: Final = 0.25
+RATE_SECONDS_MAX: Final = 2.0
+RATE_SHARE_OF_TIMEOUT: Final = 0.2
+"""The rate predicts a wait of up to one timeout, so a longer timeout needs a longer measurement."""
 SMOOTHING: Final = 0.25
 
 
@@ -74,16 +77,16 @@ class Backlog:
             self.sheds_until = now + EVIDENCE_SECONDS
         self.is_shedding = now < self.sheds_until
         if self.is_shedding:
-            self._measure_rate(len(batch), now)
+            self._measure_rate(len(batch), batch[0].timeout, now)
         # Occasional cancellations are normal, and must not starve the oldest operations.
         if 2 * self._cancellations > len(batch):
             self.newest_first_until = now + EVIDENCE_SECONDS
         self._timeouts = self._cancellations = 0
 
-    def _measure_rate(self, completed: int, now: float) -> None:
+    def _measure_rate(self, completed: int, timeout: float, now: float) -> None:
         self._completed += completed
         seconds = now - self._counting_since
-        if seconds >= RATE_SECONDS:
+        if seconds >= min(max(RATE_SHARE_OF_TIMEOUT * timeout, RATE_SECONDS_MIN), RATE_SECONDS_MAX):
             self._rate, self._completed, self._counting_since = self._completed / seconds, 0, now
 
     def should_shed(self, pending: Pending, now: float, ahead: int = 0) -> bool:

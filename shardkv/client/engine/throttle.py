@@ -78,8 +78,9 @@ class Throttle:
         if not self.is_active and delay <= target:
             return
         self.paused_until = -inf
+        # The work of later steps shows in the delay only later, so their window grows slowly.
         if not delay:
-            self._set_window(2 * self.window)
+            self._set_window(self.window * (2 if steps == 1 else 1 + GROWTH / steps**2))
             return
         latency = max(latency, delay)
         wanted = load * (latency - delay + target) / latency
@@ -87,7 +88,6 @@ class Throttle:
             floor = min(self.window + SMALL_WINDOW_STEP, EFFICIENT_COST / steps)
             self._set_window(max(min(self.window, wanted), floor))
         else:
-            # The work of later steps shows in the delay only later, so their window grows slowly.
             grown = min(load + 1, self.window) * (1 + GROWTH / steps**2)
             self._set_window(max(self.window, min(wanted, grown)))
 

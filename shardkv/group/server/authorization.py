@@ -47,7 +47,7 @@ from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.group.server.group import GroupServer, shards_with_epochs
 from shardkv.group.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.group.server.read_service import ReadService
-from shardkv.group.server.service import StoreService, decode_or_refuse
+from shardkv.group.server.service import SLICED_BYTES_MIN, StoreService, decode_or_refuse
 from shardkv.group.server.session_owners import Session, SessionOwners
 from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
@@ -175,6 +175,8 @@ class AuthorizingService:
         return default
 
     async def _handle_kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
+        if len(body) >= SLICED_BYTES_MIN:
+            await self._service.decoding.wait()
         try:
             frame = decode_frame(body, method)
         except BadFrame as error:

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
+from labrpc.admission.time_slice import TimeSlice
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -55,6 +56,8 @@ INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
+SLICED_BYTES_MIN: Final = 4096
+"""Smaller frames are decoded at once, because they take little longer than waiting would."""
 WAIT_SECONDS_MAX: Final = 0.5
 """How long a frame waits for admission. After twice as long, its client would resend it."""
 
@@ -85,6 +88,7 @@ class StoreService:
         # Reads have their own queue, so that a slow disk does not delay them.
         self.read_queue = new_queue()
         self.write_queue = new_queue()
+        self.decoding = TimeSlice(self.metrics.clock)
         transport.serve(KV, self.kv)
         for method in LEVELS:
             transport.serve(method, partial(self.kv, method=method))
@@ -104,6 +108,8 @@ class StoreService:
             frame: If given, it is run instead of the frame in `body` (`authorization.py`).
         """
         if frame is None:
+            if len(body) >= SLICED_BYTES_MIN:
+                await self.decoding.wait()
             try:
                 frame = decode_frame(body, method)
             except BadFrame as error:
@@ -165,6 +171,8 @@ class StoreService:
         if sampler.skip < 0:
             sampler.sample(frame.operations, reply.results, server.routing)
         if queue.limit.is_engaged and caller.is_annotated and ticket is not None:
+            if ticket.is_light:
+                return reply  # Sending less would only make this client shed its own requests.
             delay = queue.delay_of(ticket)
             if ticket.waited and delay > REPORTED_DELAY_SECONDS:
                 queue.record_backpressure()
