@@ -13,12 +13,13 @@ import time
 from dataclasses import asdict, replace
 from typing import Any, Final
 
+import uvloop
+
 import shardkv
 from bench.overload.load import PATIENT_SECONDS, Attempt, OpenLoop, Phase, closed_loop
 from bench.overload.pool import NO_VALUE, Pool
 from bench.overload.workload import Workload
 from shardkv import aio
-from shardkv.process.event_loop import loop_factory
 
 TTL_SECONDS: Final = 5.0
 """The shortest TTL that a lock or lease can have, and so the easiest to lose."""
@@ -175,5 +176,6 @@ def main() -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     gc.disable()  # A long collection would look like an outage. `Client.reset` collects instead.
-    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+    # Only the public API of `shardkv` is used, because it may come from an older checkout.
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve())
