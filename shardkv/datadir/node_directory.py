@@ -65,6 +65,7 @@ from shardkv.datadir import (
 )
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
+from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
 from shardkv.limits import SHARDS_DEFAULT
 from shardkv.settings import sources, table, values
@@ -501,6 +502,21 @@ class NodeDatabases:
     data_disk: LevelDB
     log_store: LogStore
     promises: PromiseFiles
+    monitor: StorageMonitor
+
+    @property
+    def alarms(self) -> tuple[str, ...]:
+        """The damage to the files that the last check found and could not repair."""
+        return self.monitor.alarms
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The damage that was repaired recently, whose cause an operator should remove."""
+        return self.monitor.warnings
+
+    async def restart_problems(self) -> list[str]:
+        """Check and repair the files, and return what would still make a restart fail."""
+        return await self.monitor.restart_problems()
 
     async def disk_bytes(self) -> int:
         """Return the current size of both databases' files."""
@@ -604,4 +620,5 @@ async def open_databases(
         await log_disk.close()
         promises.close()
         raise
-    return NodeDatabases(log_disk, data_disk, log_store, promises)
+    monitor = StorageMonitor(log_disk, data_disk)
+    return NodeDatabases(log_disk, data_disk, log_store, promises, monitor)
