@@ -38,6 +38,7 @@ from shardkv.redis.gateway import Gateway
 from shardkv.redis.listener import listen_error, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
 from shardkv.settings.tls import CertificateReloader, TlsFiles
+from shardkv.settings.tls_roles import Roles
 
 log = logging.getLogger("shardkv.redis")
 DISCOVERY_CACHE_SECONDS: Final = 1.0
@@ -79,7 +80,10 @@ async def _serve(config: GatewayConfig, report: Callable[[str], None]) -> None:
         watch_lifeline(loop, config.lifeline, lambda _: ended.set())
     tls = https = None
     if config.files is not None and config.files.certificate is not None:
-        watched = CertificateReloader(config.files, time.monotonic)
+        # `ClusterStore` reloads the certificate separately, for the gateway's role as a client.
+        ports = (config.listen if config.listen_tls else None, config.http)
+        roles = Roles(server=True, hosts=tuple(port[0].strip("[]") for port in ports if port))
+        watched = CertificateReloader(config.files, time.monotonic, lambda: roles)
         https = reloading_context(watched, ask=False)
         tls = reloading_context(watched, ask=config.tls_client_auth) if config.listen_tls else None
     host, port = config.listen

@@ -4,15 +4,21 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from labrpc.address_book import AddressBook
+from labrpc.errors import Refused, RpcError, Unreachable
+from labrpc.grpc.client.diagnosis import diagnose
+from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.system.resources import open_file_limit
-from labrpc.transport import Address
+from labrpc.transport import PING, Address
+from raft.host.background import cancel_and_wait, start_supervised_task
+from shardkv.access.tokens import node_proof
 from shardkv.datadir import node_directory, node_secret
 from shardkv.group.server.authorization import AuthorizingService
 from shardkv.node import open_files
@@ -20,15 +26,87 @@ from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.node.auth.audit import AuditEndpoint, AuditLog
 from shardkv.node.auth.audited_calls import AuditedCalls
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.node_tls import NodeTls, advertised_addresses, tls_files_of
+from shardkv.node.auth.node_tls import (
+    NodeTls,
+    advertised_addresses,
+    certificate_problems,
+    tls_files_of,
+)
 from shardkv.node.auth.older_nodes import OldNodeFilter
 from shardkv.node.auth.peer_admission import NODES_FILE, KnownNodes
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
+from shardkv.node.auth.secret_reloader import SecretReloader
 from shardkv.node.auth.token_monitor import TokenMonitor
 from shardkv.process import event_file, logs
 from shardkv.settings.table import NodeConfig
 
 T = TypeVar("T")
+
+PROBE_SECONDS: Final = 1.5
+"""Timeout for trying a secret on a peer, and for finding out why a connection failed."""
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """The certificates and the secret that a node would start with."""
+
+    tls: Tls | None
+    secret: bytes = field(repr=False)
+    problems: tuple[str, ...] = ()
+    """Why such a node would not work in some role, in sentences with advice."""
+    problems_without_peers: tuple[str, ...] = ()
+    """Those of `problems` that also affect the only node of a cluster."""
+
+    def transport(self, cluster: bytes, node: str) -> GrpcTransport:
+        """Return a new client-only transport that authenticates with exactly these credentials."""
+        proof = node_secret.proof(self.secret, cluster, node)
+        return _DiagnosingTransport(
+            cluster, node, tls=self.tls, credential=proof, direct=False, calls_only=True
+        )
+
+
+class _DiagnosingTransport(GrpcTransport):
+    """A transport whose errors name a TLS problem, which gRPC reports only as a closed socket."""
+
+    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        try:
+            return await super().call(to, method, body, timeout=timeout)
+        except Unreachable as error:
+            seconds = min(PROBE_SECONDS, deadline - loop.time())
+            if seconds > 0 and (reason := await diagnose(to, self._tls, seconds=seconds)):
+                raise Unreachable(f"{to} cannot be reached: {reason}") from error
+            raise
+
+
+def load_credentials(directory: Path, config: NodeConfig) -> Credentials:
+    """Read a node's credentials as startup does. This logs nothing, and may run in any thread.
+
+    Raises:
+        ConfigError: A node would not start with these files.
+    """
+    files = tls_files_of(config)
+    tls = files.dialling() if files is not None else None
+    secret, _ = (read() for read in _secret_readers(directory, config))
+    if tls is None:
+        return Credentials(None, secret)
+    found = certificate_problems(tls.current(), advertised_addresses(config))
+    problems = found.as_server + found.as_client
+    # A node also connects to its own client port.
+    return Credentials(
+        tls, secret, problems, problems if config.tls_client_auth else found.as_server
+    )
+
+
+def _secret_readers(
+    directory: Path, config: NodeConfig
+) -> tuple[Callable[[], bytes], Callable[[], bytes]]:
+    """Return the functions that read a node's secret and its `.accepted` file."""
+    return (
+        partial(node_secret.read, directory, config.node_secret_file),
+        partial(node_secret.read_accepted, directory, config.node_secret_file),
+    )
 
 
 class NodeAuth:
@@ -48,8 +126,11 @@ class NodeAuth:
         own, file = (config.client, config.peer), directory / NODES_FILE
         self.known_nodes = KnownNodes(config.node, own, file, lookup, time.monotonic)
         self.tls = load_tls(config, self.known_nodes)
-        self.secret = node_secret.read(directory, config.node_secret_file)
-        self._accepted_secret = node_secret.read_accepted(directory, config.node_secret_file)
+        self._secrets = SecretReloader(
+            *_secret_readers(directory, config), self._rejecting_peers, self._on_secrets_changed
+        )
+        self._authorizers: list[RpcAuthorizer] = []
+        self._reloading: asyncio.Task[None] | None = None
         proves = bool(self.secret) or (self.tls is not None and config.tls_client_auth)
         self.access = AccessFeed(
             directory,
@@ -73,9 +154,66 @@ class NodeAuth:
             cluster,
             config.node,
             direct=config.direct_connections,
-            credential=node_secret.proof(self.secret, cluster, config.node),
+            credential=self._proof,
             book=AddressBook(),  # shared by all connections; `GroupServices` fills it
         )
+
+    def start(self) -> None:
+        """Start following the secret files and the expiry of tokens."""
+        self.token_monitor.start()
+        self._reloading = start_supervised_task(
+            self._secrets.run, "reloading the node secret failed"
+        )
+
+    async def close(self) -> None:
+        """Stop what `start` has started."""
+        await cancel_and_wait(self._reloading)
+        await self.token_monitor.close()
+
+    @property
+    def secret(self) -> bytes:
+        """The node secret that this node presents, or b"" if it has none."""
+        return self._secrets.current
+
+    @property
+    def accepts_two_secrets(self) -> bool:
+        """Whether this node also accepts another secret, as it does during a rotation."""
+        return bool(self._secrets.accepted)
+
+    def warnings(self, now: float) -> tuple[str, ...]:
+        """Return the warnings about certificates and secrets. `now` is a Unix time."""
+        return (*(self.tls.warnings(now) if self.tls is not None else ()), *self._secrets.problems)
+
+    async def reload(self) -> None:
+        """Return once the secret files are in effect, or `warnings` says why they are not."""
+        await self._secrets.reload()
+
+    def _proof(self, to: str) -> bytes:
+        return node_proof(self.secret, self._cluster, self._config.node, to) if self.secret else b""
+
+    def _on_secrets_changed(self) -> None:
+        for authorizer in self._authorizers:
+            authorizer.set_secrets(self.secret, self._secrets.accepted)
+        self.authenticator.reauthenticate()
+
+    async def _rejecting_peers(self, secret: bytes) -> list[str]:
+        """Return the nodes that reject a new connection with `secret`."""
+        credentials = Credentials(self.tls.peers if self.tls is not None else None, secret)
+        transport = credentials.transport(self._cluster, self._config.node)
+
+        async def rejects(address: str) -> bool:
+            try:
+                await transport.call(Address(address), PING, b"", timeout=PROBE_SECONDS)
+            except RpcError as error:  # A node that is down must not block a rotation.
+                return isinstance(error, Refused) and error.code == "PERMISSION_DENIED"
+            return False
+
+        peers = self.known_nodes.peers()
+        try:
+            results = await asyncio.gather(*map(rejects, peers.values()))
+        finally:
+            await transport.close()
+        return [node for node, is_rejected in zip(peers, results, strict=True) if is_rejected]
 
     def make_transports(
         self, keys: Callable[[], AuthorizingService | None]
@@ -91,8 +229,9 @@ class NodeAuth:
             if tls is None or not is_peers:
                 callers = RpcAuthorizer(
                     self.authenticator, self._cluster, self.secret, known,
-                    only_nodes=is_peers, keys=keys, accepted=self._accepted_secret,
+                    only_nodes=is_peers, keys=keys, accepted=self._secrets.accepted,
                 )  # fmt: skip
+                self._authorizers.append(callers)
                 authorizer = AuditedCalls(callers, self.authenticator, endpoint)
             return self._make_transport(
                 address=Address(address),

@@ -17,6 +17,7 @@ from shardkv.settings import tls_contexts, tls_reading
 from shardkv.settings.env import carriage_return_hint
 from shardkv.settings.sources import variable
 from shardkv.settings.table import ConfigError, pem_or_off, quote_value
+from shardkv.settings.tls_roles import Roles
 from shardkv.settings.values import host_of
 from shardkv.util.pem import Source
 from shardkv.util.text import shown
@@ -24,7 +25,7 @@ from shardkv.util.text import shown
 log = logging.getLogger("shardkv.tls")
 
 RELOAD_CHECK_SECONDS: Final = 1.0
-REVALIDATE_SECONDS: Final = 60.0
+REVALIDATE_SECONDS: Final = 5.0
 """Interval for rechecking rejected certificates.
 
 A new certificate can become valid, or the current one can expire, without any file changing.
@@ -90,12 +91,12 @@ class TlsFiles(NamedTuple):
         return TlsFiles(ca, certificate, key)
 
     def flaw(self) -> str:
-        """Return why peers that trust the same CA would reject the local certificate, or "".
+        """Return why nodes that trust the same CA would reject this client certificate, or "".
 
         Raises:
             ConfigError: See `read`.
         """
-        return tls_contexts.verification_problem(self.read())
+        return tls_contexts.verification_problem(self.read(), as_client=True)
 
     def not_after(self) -> float:
         """Return the expiry of the certificate or its CA as a Unix time, possibly in the past.
@@ -172,15 +173,23 @@ class CertificateReloader:
     - Unreadable or mismatched files are ignored, because a rotation may be in progress.
     - A new CA file always takes effect, so that removing a CA immediately stops trusting its
       certificates.
-    - A new certificate that peers would reject (expired, not yet valid, or not signed by the CA) is
-      not used while the previous one is still valid.
+    - A new certificate is not used if it fails in a role in which the previous one still works,
+      because of its validity period, issuer, key usage or names.
+
+    Args:
+        roles: Returns what the process needs the certificate for. The default is a client.
 
     Raises:
         ConfigError: The initial files are unusable.
     """
 
-    def __init__(self, files: TlsFiles, clock: Callable[[], float]) -> None:
-        self._files, self._clock = files, clock
+    def __init__(
+        self,
+        files: TlsFiles,
+        clock: Callable[[], float],
+        roles: Callable[[], Roles] = lambda: Roles(client=True),
+    ) -> None:
+        self._files, self._clock, self._roles = files, clock, roles
         self._fingerprint = tuple(map(_fingerprint_of, files))
         self._material = files.read()
         self._checked_at = self._validated_at = clock()
@@ -211,8 +220,8 @@ class CertificateReloader:
         return tls_contexts.server_context(self.current(), ask=ask)
 
     def flaw(self) -> str:
-        """Return why peers would reject the active certificate, or ""."""
-        return tls_contexts.verification_problem(self.current())
+        """Return why servers would reject the active certificate, or ""."""
+        return tls_contexts.verification_problem(self.current(), as_client=True)
 
     def _reload(self) -> None:
         try:
@@ -231,8 +240,8 @@ class CertificateReloader:
         before = found._replace(certificate=self._material.certificate, key=self._material.key)
         if found == before or not before.certificate or not found.certificate:
             return found, ""
-        problem = tls_contexts.verification_problem(found)
-        if not problem or tls_contexts.verification_problem(before):
+        problem = self._roles().regression(before, found)
+        if not problem:
             return found, ""
         place = tls_reading.place(self._files.certificate or "")
         return before, (

@@ -22,8 +22,8 @@ _ROWS = (
         TESTS,
         Edit(
             "shardkv.process.node_auth",
-            "read_accepted(directory, config.node_secret_file)",
-            "read_accepted(directory)",
+            "read_accepted, directory, config.node_secret_file)",
+            "read_accepted, directory)",
         ),
     ),
 )

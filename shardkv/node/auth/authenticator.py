@@ -141,7 +141,7 @@ class Authenticator:
         """Make all endpoints discard cached logins and check their open connections again."""
         if self.current is not None:
             self.current = copy(self.current)
-            self._notify_listeners()
+        self._notify_listeners()
 
     def _notify_listeners(self) -> None:
         for changed in tuple(self._listeners.values()):

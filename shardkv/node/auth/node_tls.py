@@ -11,14 +11,16 @@
 import logging
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from math import inf
+from typing import Any, Final, NamedTuple
 
 from labrpc.grpc.client.diagnosis import EXPIRED
-from labrpc.grpc.tls import Tls
+from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv.node.auth.peer_admission import KnownNodes, rejection_reason
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
-from shardkv.settings.tls import CertificateReloader, TlsFiles
+from shardkv.settings.tls import REVALIDATE_SECONDS, CertificateReloader, TlsFiles
+from shardkv.settings.tls_roles import Roles
 from shardkv.settings.values import OFF, host_of
 from shardkv.util.text import shown
 
@@ -26,6 +28,49 @@ log = logging.getLogger("shardkv.node_tls")
 
 DAY_SECONDS: Final = 86_400.0
 EXPIRY_WARNING_SECONDS: Final = 14 * DAY_SECONDS
+EXPIRY_WARNING_SHARE: Final = 0.25
+"""A short-lived certificate causes a warning only in this last part of its lifetime.
+
+Tools such as cert-manager renew a certificate when a third of its lifetime remains.
+"""
+
+
+class CertificateProblems(NamedTuple):
+    """Why a node would not work with a certificate, in sentences with advice."""
+
+    as_server: tuple[str, ...] = ()
+    as_client: tuple[str, ...] = ()
+    """The further problems that affect only the connections that the node opens."""
+
+
+def certificate_problems(
+    material: TlsMaterial, addresses: Sequence[tuple[str, str]]
+) -> CertificateProblems:
+    """Validate a node's certificates as its peers and clients would."""
+    as_server, as_client = [], []
+    if problem := tls_contexts.verification_problem(material, as_client=False):
+        as_server.append(
+            f"peers and clients will reject this node: {problem}; install a valid certificate "
+            "from the CA in tls_ca as tls_cert"
+        )
+    elif problem := tls_contexts.verification_problem(material, as_client=True):
+        as_client.append(
+            f"peers will reject connections from this node: {problem}; install a certificate "
+            "with both serverAuth and clientAuth as tls_cert"
+        )
+    named = tls_contexts.certificate_names(material)
+    uncovered = [
+        f"{setting} {shown(address)}"
+        for setting, address in addresses
+        if address != OFF and not any(tls_contexts.covers(name, host_of(address)) for name in named)
+    ]
+    if uncovered:
+        as_server.append(
+            f"peers and clients cannot connect to {', '.join(uncovered)}: this node's "
+            f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "
+            "cover each of these hosts"
+        )
+    return CertificateProblems(tuple(as_server), tuple(as_client))
 
 
 class NodeTls:
@@ -52,44 +97,43 @@ class NodeTls:
         addresses: Sequence[tuple[str, str]] = (),
     ) -> None:
         self._request_client_certs, self._known, self._addresses = ask_clients, known, addresses
-        self._reloader = reloader = CertificateReloader(files, clock)
-        self._validated = reloader.current()
-        self._not_after = 0.0
+        self._clock = clock
+        self._reloader = reloader = CertificateReloader(files, clock, self._roles)
+        self._validated, self._validated_at = reloader.current(), clock()
+        self._was_client = self._is_client()
+        self._not_after = self._warn_from = 0.0
         self._problems: tuple[str, ...] = ()
         self._validate()
         common = (reloader.context, self._port_context, reloader.flaw)
         self.clients = Tls(reloader.current, ask_clients, None, *common)
         self.peers = Tls(reloader.current, True, self._peer_rejection_reason, *common)
 
+    def _is_client(self) -> bool:
+        """Return whether the node connects to any port that requests its certificate."""
+        return self._request_client_certs or self._known is None or bool(self._known.peers())
+
+    def _roles(self) -> Roles:
+        hosts = tuple(host_of(address) for _, address in self._addresses if address != OFF)
+        return Roles(server=True, client=self._is_client(), hosts=hosts)
+
     def _validate(self) -> None:
-        """Validate the current certificates as a peer would, and log any problems."""
-        used = self._validated
-        self._not_after = tls_contexts.not_after(used)
-        problems = []
-        if problem := tls_contexts.verification_problem(used):
-            problems.append(f"peers and clients will reject this node: {problem}")
-        named = tls_contexts.certificate_names(used)
-        uncovered = [
-            f"{setting} {shown(address)}"
-            for setting, address in self._addresses
-            if address != OFF
-            and not any(tls_contexts.covers(name, host_of(address)) for name in named)
-        ]
-        if uncovered:
-            problems.append(
-                f"peers and clients cannot connect to {', '.join(uncovered)}: this node's "
-                f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "
-                "cover each of these hosts"
-            )
+        """Validate the current certificates as a peer would, and log any new problems."""
+        periods = tls_contexts.chain_validity(self._validated)
+        self._not_after = min((period.end for period in periods), default=inf)
+        self._warn_from = min(map(_warning_time, periods), default=inf)
+        found = certificate_problems(self._validated, self._addresses)
+        problems = found.as_server + (found.as_client if self._was_client else ())
         for problem in problems:
-            log.warning("TLS: %s", problem)
-        # `warnings` reports expiry itself, based on the time of the call.
-        self._problems = tuple(problem for problem in problems if not problem.endswith(EXPIRED))
+            if problem not in self._problems:
+                log.warning("TLS: %s", problem)
+        self._problems = problems
 
     def _validate_if_changed(self) -> None:
-        now = self._reloader.current()
-        if now is not self._validated:
-            self._validated = now
+        material, is_client, now = self._reloader.current(), self._is_client(), self._clock()
+        # A certificate that is not valid yet becomes valid without any change.
+        is_due = self._problems and now - self._validated_at >= REVALIDATE_SECONDS
+        if material is not self._validated or is_client != self._was_client or is_due:
+            self._validated, self._was_client, self._validated_at = material, is_client, now
             self._validate()
 
     def not_after(self) -> float:
@@ -100,13 +144,13 @@ class NodeTls:
     def warnings(self, now: float) -> tuple[str, ...]:
         """Return the warnings for health reports. `now` is in seconds since the epoch."""
         self._validate_if_changed()
-        found = list(self._problems)
-        left = self._not_after - now
-        if left <= EXPIRY_WARNING_SECONDS:
-            when = f"expires in {left / DAY_SECONDS:.0f} days" if left > 0 else "has expired"
+        found = [problem for problem in self._problems if EXPIRED not in problem]
+        if now >= self._warn_from:
+            left = self._not_after - now
+            when = f"expires in {_time_left(left)}" if left > 0 else EXPIRED
             found.append(
-                f"this node's certificate or its CA certificate {when}: nodes reject each "
-                "other once it is expired"
+                f"this node's certificate or its CA certificate {when}: renew it, because nodes "
+                "reject each other once it is expired"
             )
         if self._reloader.rejection_reason:
             found.append(f"the new certificates were not loaded: {self._reloader.rejection_reason}")
@@ -130,6 +174,18 @@ class NodeTls:
         if self._known is None:
             return "this node does not belong to a cluster yet"
         return rejection_reason(sender, names, self._known)
+
+
+def _warning_time(period: tls_contexts.Validity) -> float:
+    lifetime = period.end - period.start
+    return period.end - min(EXPIRY_WARNING_SECONDS, EXPIRY_WARNING_SHARE * lifetime)
+
+
+def _time_left(seconds: float) -> str:
+    for unit, length in (("days", DAY_SECONDS), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return "less than 2 minutes"
 
 
 def reloading_context(

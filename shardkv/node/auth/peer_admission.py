@@ -134,6 +134,11 @@ class KnownNodes:
         addresses = [address for source in sources for address in source.get(node, ())]
         return _hosts((*addresses, *self._members(node)))
 
+    def peers(self) -> dict[str, str]:
+        """Return the client address of every other registered node."""
+        registered = self._registered.items()
+        return {node: found[0] for node, found in registered if found and node not in self._own}
+
     def all_hosts(self) -> list[str]:
         """Return the hosts of all known nodes."""
         sources = (self._own, self._registered, self._seed_addresses)

@@ -14,7 +14,7 @@ keys.
 
 import asyncio
 import hmac
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from labrpc.grpc.server import authorization
@@ -91,7 +91,7 @@ class RpcAuthorizer:
         secret: The shared node secret, or empty if this node has none.
         known: The known nodes if certificates identify the callers, otherwise None.
         only_nodes: Whether only nodes may use this port.
-        accepted: A second node secret that callers may use, or empty.
+        accepted: Other node secrets that callers may use.
     """
 
     def __init__(
@@ -103,16 +103,22 @@ class RpcAuthorizer:
         *,
         only_nodes: bool = False,
         keys: Keys = lambda: None,
-        accepted: bytes = b"",
+        accepted: Iterable[bytes] = (),
     ) -> None:
-        self._authenticator, self._cluster, self._secret = authenticator, cluster, secret
-        self._secret_variants = tokens.node_secret_variants(secret)
-        if accepted:  # Anyone can compute a proof for the empty secret.
-            self._secret_variants += tokens.node_secret_variants(accepted)
+        self._authenticator, self._cluster = authenticator, cluster
+        self.set_secrets(secret, accepted)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.subscribe = authenticator.listen
         self.on_denied: Callable[[PeerInfo, PermissionDenied], None] = lambda *_: None
         """Called for each operation that is denied within a call."""
+
+    def set_secrets(self, secret: bytes, accepted: Iterable[bytes]) -> None:
+        """Replace the node secrets. `Authenticator.reauthenticate` applies them to open streams."""
+        self._secret = secret
+        self._secret_variants = tokens.node_secret_variants(secret)
+        for other in accepted:
+            if other:  # Anyone can compute a proof for the empty secret.
+                self._secret_variants += tokens.node_secret_variants(other)
 
     def peer_handlers(
         self, peer: PeerInfo, connected: authorization.ConnectedPeers

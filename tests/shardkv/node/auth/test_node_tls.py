@@ -172,7 +172,7 @@ def test_key_is_reloaded_after_its_permissions_are_fixed(
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 1 days")])
+@pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 4 hours")])
 def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Path) -> None:
     """Established connections outlive the certificate, so the failure shows only when nodes
     reconnect."""
@@ -180,7 +180,7 @@ def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Pa
     node = NodeTls(files, ask_clients=False, known=None, clock=time.monotonic)
 
     assert node.not_after() == pytest.approx(time.time() + days * 86_400, abs=100)
-    assert expected in "".join(node.warnings(time.time()))
+    assert expected in "".join(node.warnings(time.time() + 20 * 3600))
     assert node.warnings(time.time() - 30 * 86_400) == ()
 
 
@@ -198,7 +198,7 @@ def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> 
     Path(str(mine.key)).unlink()
 
     for node in nodes:
-        assert "expires in 3 days" in "".join(node.warnings(time.time()))
+        assert "expires in 12 hours" in "".join(node.warnings(time.time() + 60 * 3600))
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def test_unrestricted_callers_skip_per_call_checks() -> None:
 def test_a_second_node_secret_is_valid_only_if_given(accepted: bytes, valid: set[bytes]) -> None:
     for secret in (SECRET, b"next", b"other", b""):
         caller = peer(node_proof(secret, CLUSTER, "n2", "n1:7400"), sender="n2")
-        assert callers(accepted=accepted).is_node(caller) == (secret in valid)
+        assert callers(accepted=[accepted]).is_node(caller) == (secret in valid)
 
 
 def test_missing_or_wrong_credentials_are_rejected() -> None:
