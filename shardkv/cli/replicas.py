@@ -203,6 +203,9 @@ def wait(request: Request, redundant: bool) -> None:
     its voters. Each voter must show, after this command starts, that it is caught up, can write to
     its disk and can reach the others. Stopping any single node then causes only leader changes.
     Groups with one or two replicas cannot tolerate that, and are listed.
+
+    Each node also rehearses its restart: it loads its settings, certificates and secrets from disk,
+    checks its files, and opens new connections to the other nodes.
     """
 
     async def work() -> tuple[int, ...]:

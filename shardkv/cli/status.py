@@ -3,13 +3,15 @@
 `--events` shows the merged event logs of all nodes instead.
 """
 
+from shardkv.protocol.self_check import SelfCheck
+from shardkv.diagnosis.health import PENDING
 import asyncio
 import json
 import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -197,6 +199,14 @@ PLAIN_COLUMNS: Final = 160
 WRAPPED: Final = ("last seen", "client", "leads", "applied (lag)", "shards")
 """Columns whose cells may wrap on a narrow terminal."""
 STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "red"}
+NOTED_KINDS: Final = (Kind.LINK_BROKEN, Kind.UNDER_REPLICATED, Kind.RESTORING, Kind.UNCONFIRMED)
+"""The findings that are listed among the warnings, whatever their severity."""
+NODE_LABELS: Final = {
+    Kind.DISK_FULL: "disk full",
+    Kind.DISK_SLOW: "disk slow",
+    Kind.SHEDDING_LOAD: "shedding load",
+    Kind.CANNOT_RESTART: "cannot restart",
+}
 
 
 @click.command(
@@ -232,9 +242,9 @@ def status(request: Request, watch: bool, events: bool) -> None:
     what rebalancing does next or why it does nothing. It does not affect the exit status.
 
     Exits with status 1 if a shard is not served, a group does not commit its writes, a node is
-    unresponsive, a replica is missing, stopped, cut off, behind or low on disk space, or a repair
-    is blocked. The command reads one key from each group to check this. With --events, it exits
-    with status 0.
+    unresponsive or could not restart, a replica is missing, stopped, cut off, behind or low on disk
+    space, or a repair is blocked. The command reads one key from each group to check this. With
+    --events, it exits with status 0.
     """
     try:
         if events:
@@ -300,10 +310,11 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
         ask_responding(conn, found, STORAGE, NodeStorage),
     )
     messages = [text for one in alarms.values() for text in one.messages]
+    checked = {one.client for one in found.seen.values() if one and one.node in observed.self_checks}
     warnings = [
         *observed.warnings,
         *(text for queue in hint_queues.values() for text in queue.warnings),
-        *(text for one in alarms.values() for text in one.warnings),
+        *(text for at, one in alarms.items() if at not in checked for text in one.warnings),
         *write_quorum_mismatches(found, settings),
         *prefix_mismatches(hint_queues),
     ]
@@ -358,11 +369,8 @@ class StatusView:
         self.at = at
         self.nodes = [status for status in found.seen.values() if status is not None]
         self.hint_queues = hint_queues
-        self.warnings = [
-            one.text
-            for one in self.findings
-            if one.severity is WARNING or one.kind in (Kind.LINK_BROKEN, Kind.UNDER_REPLICATED)
-        ]
+        noted = [one for one in self.findings if one.severity is WARNING or one.kind in NOTED_KINDS]
+        self.warnings = texts(noted, ERROR, PENDING, WARNING)
         self.spare = spare_node_advice(found.view, self.nodes)
         self.view = found.view
         self.states = {} if found.view is None else states_in(found.view.directory)
@@ -419,6 +427,7 @@ class StatusView:
                         self.observed.progress.get(node.node),
                     ),
                     "kept": hinted_writes_json(self.hint_queues.get(node.node)),
+                    **_credentials_json(self.observed.self_checks.get(node.node)),
                 }
                 for node in self.nodes
             ],
@@ -511,6 +520,9 @@ class StatusView:
         notices += [WrappedLine(self.spare)] if self.spare else []
         notices += map(WrappedLine, self._activity_lines())
         tables = [self._node_table(), *([self._share_table()] if self.shares else [])]
+        checks = self.observed.self_checks
+        if any(one.certificate_expiry or one.accepts_two_secrets for one in checks.values()):
+            tables.append(_credentials_table(checks))
         return Group(*map(WrappedLine, lines), *notices, Text(), *tables, self._group_table())
 
     def _activity_lines(self) -> list[str]:
@@ -602,12 +614,9 @@ class StatusView:
         placement = self.states.get(liveness.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
-        reported = self.report.nodes if self.report is not None else ()
-        disk = next((disk_problems(one) for one in reported if one.node == liveness.node), ())
         words = Text(liveness.state, style=STYLES[liveness.state])
-        labels = {Kind.DISK_SLOW: "disk slow", Kind.SHEDDING_LOAD: "shedding load"}
-        found = [labels.get(one.kind) for one in self.findings if one.node == liveness.node]
-        notes = dict.fromkeys((state, service, *disk, *found))
+        found = [NODE_LABELS.get(one.kind) for one in self.findings if one.node == liveness.node]
+        notes = dict.fromkeys((state, service, *found))
         return words.append("".join(f", {note}" for note in notes if note))
 
     def _group_table(self) -> Table:
@@ -649,6 +658,33 @@ def _table(title: str, columns: Sequence[str]) -> Table:
     for column in columns:
         table.add_column(column, no_wrap=column not in WRAPPED, overflow="fold")
     return table
+
+
+def _credentials_table(checks: Mapping[str, SelfCheck]) -> Table:
+    table = _table("\ncredentials", ("node", "certificate expires", "accepts two secrets"))
+    for node, check in checks.items():
+        expiry = _certificate_expiry(check)
+        table.add_row(
+            Text(node),
+            "" if expiry is None else f"{expiry:%Y-%m-%d %H:%M:%SZ}",
+            "yes" if check.accepts_two_secrets else "no",
+        )
+    return table
+
+
+def _credentials_json(check: SelfCheck | None) -> dict[str, Any]:
+    expiry = None if check is None else _certificate_expiry(check)
+    return {
+        "certificate_expires": None if expiry is None else f"{expiry:%Y-%m-%dT%H:%M:%SZ}",
+        "accepts_two_secrets": None if check is None else bool(check.accepts_two_secrets),
+    }
+
+
+def _certificate_expiry(check: SelfCheck) -> datetime | None:
+    if not check.certificate_expiry:
+        return None
+    # On Windows, `fromtimestamp` rejects the year 9999, which means "no expiry".
+    return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=check.certificate_expiry)
 
 
 def _format_storage(stored: NodeStorage | None) -> tuple[str, str]:

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from labrpc.errors import RpcError
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from shardctrler.types import ConfigNumber, View
 from shardkv.protocol.kv import BadFrame
@@ -65,6 +65,11 @@ async def try_call(
     except (RpcError, BadAdmin) as error:
         log.debug("%s did not respond to %s: %s", to, method, error)
         return None
+
+
+def is_unsupported(reply: object) -> bool:
+    """Return whether an older node lacks the RPC, or allows it only to operators."""
+    return isinstance(reply, Refused) and reply.code in ("UNIMPLEMENTED", "PERMISSION_DENIED")
 
 
 async def fetch_newest_view(transport: Transport, nodes: Sequence[Address]) -> View | None:

@@ -11,8 +11,12 @@ progress, so they hold whatever the cause of a fault is:
 
 Both need `STALL_SECONDS` to tell a fault from a delay. A caller that is about to stop a node cannot
 accept evidence of that age, and adds a `Confirmation`.
+
+Progress shows only that the open files and connections work. Whether they could be opened again is
+the subject of each node's restart rehearsal, which arrives in its `SelfCheck`.
 """
 
+from shardkv.protocol.self_check import SelfCheck
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
@@ -81,6 +85,9 @@ class Kind(StrEnum):
     REPLICA_BEHIND = auto()
     UNCONFIRMED = auto()
     ALARM = auto()
+    CANNOT_RESTART = auto()
+    RESTORING = auto()
+    NODE_WARNING = auto()
 
 
 ERROR, PENDING, WARNING = Severity.ERROR, Severity.PENDING, Severity.WARNING
@@ -120,6 +127,7 @@ class Observation(NamedTuple):
     confirmation: Confirmation | None = None
     synced: Collection[int] | None = None
     """Set only if a node observes just itself: its groups that have caught up since it started."""
+    self_checks: Mapping[str, SelfCheck] = {}  # by node; versions up to 0.7.0 report none
 
 
 def texts(findings: Iterable[Finding], *severities: Severity) -> list[str]:
@@ -133,6 +141,7 @@ def diagnose(observed: Observation) -> list[Finding]:
     found = list(_silent_nodes(survey))
     for status in filter(None, survey.seen.values()):
         found += _node(status, observed)
+        found += _rehearsal(status.node, observed)
         if observed.synced is not None:
             found += _local_replicas(status, observed, observed.synced)
     if observed.synced is None:
@@ -151,6 +160,7 @@ def diagnose(observed: Observation) -> list[Finding]:
         if not to:
             text = f"{source} did not report which nodes it can reach"
         found.append(Finding(Kind.LINK_BROKEN, PENDING, text, to or source))
+    found += _node_warnings(observed)
     warnings = (*(report.at_risk if report is not None else ()), *observed.warnings)
     found += [Finding(Kind.ALARM, ERROR, text) for text in observed.alarms]
     found += [Finding(Kind.ALARM, WARNING, text) for text in warnings]
@@ -214,6 +224,47 @@ def _performance(node: str, progress: NodeProgress, health: NodeHealth | None) -
     elif health is not None and not health.is_disk_fast:
         text = f"{node} has had a slow disk within the last minute"
         yield Finding(Kind.DISK_SLOW, WARNING, text, node)
+
+
+def _rehearsal(node: str, observed: Observation) -> Iterator[Finding]:
+    """Report why a restart of a node would fail.
+
+    In the node's own diagnosis, which decides its readiness, these are only warnings. It still
+    serves, and the same fault usually affects every node.
+    """
+    check, seen = observed.self_checks.get(node, SelfCheck()), observed.survey.seen
+    is_local = observed.synced is not None
+
+    def severity(usual: Severity, *nodes: str) -> Severity:
+        are_needed = all((status := seen.get(one)) and status.replicas for one in nodes)
+        return usual if are_needed and not is_local else WARNING
+
+    for subject, detail in check.rehearsal.problems:
+        detail = detail or "an operator's `shardkv status` has the details"
+        text = f"do not restart {node}, because of its {subject}: {detail}"
+        yield Finding(Kind.CANNOT_RESTART, severity(ERROR), text, node)
+    for to, port, reason in check.rehearsal.failed_connections:
+        if is_local or ((target := seen.get(to)) is not None and target.state == "running"):
+            text = f"{node} cannot open a new connection to the {port} port of {to}: {reason}"
+            yield Finding(Kind.CANNOT_RESTART, severity(ERROR, node, to), text, node)
+    if check.rehearsal.is_restoring:
+        text = f"{node} is still giving the restored groups their replicas"
+        yield Finding(Kind.RESTORING, severity(PENDING), text, node)
+    if not check.is_current:
+        text = f"{node} has not finished rehearsing its restart"
+        yield Finding(Kind.UNCONFIRMED, severity(PENDING), text, node)
+
+
+def _node_warnings(observed: Observation) -> Iterator[Finding]:
+    """Report the nodes' own warnings, with one text for all nodes that have the same."""
+    nodes_by_warning: dict[str, list[str]] = {}
+    for node, check in observed.self_checks.items():
+        for warning in check.warnings:
+            nodes_by_warning.setdefault(warning, []).append(node)
+    for warning, nodes in nodes_by_warning.items():
+        text = f"{', '.join(nodes)}: {warning}" if observed.synced is None else warning
+        for node in nodes:
+            yield Finding(Kind.NODE_WARNING, WARNING, text, node)
 
 
 def _replica(

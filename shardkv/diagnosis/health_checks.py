@@ -1,5 +1,8 @@
 """Gather the evidence for `health.diagnose` from a cluster's nodes."""
 
+from shardkv.diagnosis.self_checks import AGE_SECONDS, fetch_self_checks
+from shardkv.diagnosis.ask_nodes import is_unsupported
+from shardkv.diagnosis.health import WARNING
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from itertools import permutations
@@ -33,16 +36,23 @@ POLL_SECONDS: Final = 0.2
 REPORT_SECONDS: Final = 1.0
 LINK_SECONDS: Final = 2.5
 """Longer than a node waits for its pings (`healing/peer_links.py`)."""
+_PRINTED: Final = (Kind.NODE_WARNING, Kind.CANNOT_RESTART)
+"""The warnings that matter to an operator who is about to restart a node."""
 
 
-async def observe(transport: Transport, found: Survey) -> Observation:
-    """Complete a survey with the nodes' progress, the healer's report, test reads and pings."""
+async def observe(transport: Transport, found: Survey, age: float = AGE_SECONDS) -> Observation:
+    """Complete a survey with the nodes' progress, the healer's report, test reads and pings.
+
+    Args:
+        age: How many seconds ago the nodes' restart rehearsals may have begun.
+    """
     nodes = _nodes_by_address(found.seen)
-    replies, report, unserved, links = await asyncio.gather(
+    replies, report, unserved, links, checks = await asyncio.gather(
         call_all(transport, list(nodes), PROGRESS, NodeProgress),
         fetch_report(transport, found.seen, HEALTH, HealthReport, STATUS_SECONDS),
         describe_unserved(transport, found.config, found.seen),
         _broken_links(transport, found.seen),
+        fetch_self_checks(transport, found.seen, age),
     )
     progress = {nodes[at]: one for at, one in replies.items() if isinstance(one, NodeProgress)}
     warnings = [
@@ -50,7 +60,7 @@ async def observe(transport: Transport, found: Survey) -> Observation:
         for at, one in replies.items()
         if isinstance(one, RpcError) and not isinstance(one, Refused)
     ]
-    return Observation(found, progress, report, unserved, links, warnings=warnings)
+    return Observation(found, progress, report, unserved, links, warnings=warnings, self_checks=checks)
 
 
 async def wait_until_healthy(
@@ -66,11 +76,13 @@ async def wait_until_healthy(
     Invariant: success needs a healthy observation, and then a `Confirmation` from every voter. A
     fault that began before the call is therefore noticed, however recent it is. Voters have to
     reach only the log position of that first observation, so constant writes do not delay success.
+    Every node must also have begun a successful restart rehearsal after the call.
 
     Raises:
         Unfinished: The deadline, on the event loop's clock, has passed.
     """
     clock = asyncio.get_running_loop().time
+    began = clock()
     before: Statuses = {}
     reported, reported_at, since = "", clock(), 0.0
     while True:
@@ -80,8 +92,9 @@ async def wait_until_healthy(
             probed = await _probe(transport, before, seconds)
             confirmation = Confirmation(before, clock() - since, probed)
         found = await survey()
-        observed = (await observe(transport, found))._replace(confirmation=confirmation)
-        blockers = [one for one in findings(observed) if one.severity in (ERROR, PENDING)]
+        observed = await observe(transport, found, min(clock() - began, AGE_SECONDS))
+        diagnosis = list(findings(observed._replace(confirmation=confirmation)))
+        blockers = [one for one in diagnosis if one.severity in (ERROR, PENDING)]
         reason = "; ".join(texts(blockers, ERROR, PENDING))
         fragile = tuple(
             one.gid for _, one in leaders_of(found.seen) if len(one.voters) < SAFE_REPLICAS
@@ -91,6 +104,8 @@ async def wait_until_healthy(
         blockers = [one for one in blockers if one.kind not in optional or one.group in fragile]
         if not blockers:
             if before:
+                for text in texts([one for one in diagnosis if one.kind in _PRINTED], WARNING):
+                    progress(f"warning: {text}")
                 return fragile
             before, since = found.seen, clock()
             reported_at = since + IDLE_AGE_SECONDS  # Older nodes always need this long.
@@ -115,7 +130,7 @@ async def _probe(
     return {
         nodes[at]: reply.groups if isinstance(reply, Probed) else ()
         for at, reply in replies.items()
-        if not _is_unsupported(reply)
+        if not is_unsupported(reply)
     }
 
 
@@ -133,7 +148,7 @@ async def _broken_links(transport: Transport, seen: Statuses) -> list[tuple[str,
                 transport, nodes[node], CHECK_PEERS, PeerCheckResult, request, seconds=LINK_SECONDS
             )
         except RpcError as error:
-            return None if _is_unsupported(error) else ("",)
+            return None if is_unsupported(error) else ("",)
         return result.unreachable
 
     sources = sorted({source for source, _ in links})
@@ -145,11 +160,6 @@ async def _broken_links(transport: Transport, seen: Statuses) -> list[tuple[str,
         for to in failed[node] or ()
         if failed.get(to, ()) is not None
     ]
-
-
-def _is_unsupported(reply: object) -> bool:
-    """Return whether an older node lacks the RPC, or allows it only to operators."""
-    return isinstance(reply, Refused) and reply.code in ("UNIMPLEMENTED", "PERMISSION_DENIED")
 
 
 def _nodes_by_address(seen: Statuses) -> dict[str, str]:

@@ -21,6 +21,8 @@ cannot serve any request, whether it is partitioned or the others are down. A st
 its leader unready, so the other nodes of the group stay in service.
 """
 
+from shardkv.protocol.self_check import SelfCheck
+from collections.abc import Sequence
 from collections.abc import Collection
 
 from shardctrler.types import View
@@ -35,6 +37,8 @@ def local_findings(
     view: View | None = None,
     synced: Collection[int] = (),
     progress: NodeProgress | None = None,
+    check: SelfCheck | None = None,
+    warnings: Sequence[str] = (),
 ) -> list[Finding]:
     """Diagnose a node from its own state. A full disk is left out, because reads still work.
 
@@ -42,9 +46,10 @@ def local_findings(
         view: The node's newest view. Without one, every replica counts.
         synced: The groups whose local replica has been up to date at some point since the node
             started.
+        check, warnings: Further evidence, which never makes the node unready.
     """
     own = Survey({status.node: status}, {}, view, ())
-    observed = Observation(own, {status.node: progress or NodeProgress()}, synced=synced)
+    observed = Observation(own, {status.node: progress or NodeProgress()}, warnings=warnings, synced=synced, self_checks={status.node: check or SelfCheck()})
     return [one for one in diagnose(observed) if one.kind is not Kind.DISK_FULL]
 
 

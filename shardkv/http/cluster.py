@@ -3,6 +3,7 @@
 This module performs no I/O.
 """
 
+from shardkv.protocol.self_check import SelfCheck
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
@@ -56,6 +57,7 @@ class Sample(NamedTuple):
     disks: Mapping[str, NodeDisk | None] = MappingProxyType({})
     progress: Mapping[str, NodeProgress] = MappingProxyType({})
     nodes_with_alarms: tuple[str, ...] = ()  # The alarms can name keys, so only operators see them.
+    self_checks: Mapping[str, SelfCheck] = MappingProxyType({})
 
 
 def cluster_document(
@@ -128,7 +130,7 @@ def _findings(found: Survey, before: Sample | None, now: Sample) -> list[Finding
         unserved = {gid: text for gid, text in new.items() if old.get(gid) == text}
     warnings = [line for queue in now.kept.values() if queue is not None for line in queue.warnings]
     alarms = [f"{node} has raised an alarm; run `shardkv status`" for node in now.nodes_with_alarms]
-    observed = Observation(found, now.progress, now.health, unserved)
+    observed = Observation(found, now.progress, now.health, unserved, self_checks=now.self_checks)
     return diagnose(observed._replace(alarms=alarms, warnings=warnings))
 
 

@@ -8,6 +8,7 @@ The monitor only reads the event log (`shardkv/node/event_log.py`), so the log i
 or not a client is connected.
 """
 
+from shardkv.diagnosis.self_checks import peek_self_checks
 import asyncio
 import logging
 from collections import deque
@@ -218,9 +219,10 @@ class ClusterMonitor:
         for name in names:
             if seen[name] is not None:
                 self._last_seen[name] = now
-        balance, activity = await asyncio.gather(
+        balance, activity, self_checks = await asyncio.gather(
             fetch_balance(context.transport, seen, RPC_SECONDS),
             fetch_activity(context.transport, seen, RPC_SECONDS),
+            peek_self_checks(context.transport, seen, RPC_SECONDS),
         )
         sample = Sample(
             now,
@@ -235,6 +237,7 @@ class ClusterMonitor:
             {name: disk for name, disk in disks.items() if seen[name] is not None},
             {name: one for name, one in progress.items() if one is not None},
             tuple(name for name, one in alarms.items() if one is not None and one.messages),
+            self_checks,
         )
         self._sample = sample
         self._number += 1

@@ -1,5 +1,6 @@
 """The HTTP layer's view of its node: limited during startup, and complete once the node runs."""
 
+from shardkv.protocol.self_check import SelfCheck
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -142,10 +143,21 @@ class RunningNode(NamedTuple):
         return desired_replication(view.directory).of(gid)
 
 
-def findings_of(status: NodeStatus, node: RunningNode | None) -> list[Finding]:
-    """Diagnose this node. `node` is None while it is starting."""
+def findings_of(
+    status: NodeStatus,
+    node: RunningNode | None,
+    warnings: Sequence[str] = (),
+    *,
+    show_details: bool = False,
+) -> list[Finding]:
+    """Diagnose this node. `node` is None while it is starting.
+
+    Args:
+        show_details: Whether the caller may see paths and settings.
+    """
     if node is None:
-        return local_findings(status)
+        return local_findings(status, warnings=warnings)
     synced = () if node.event_recorder is None else node.event_recorder.synced_groups
     progress = node_progress(node.host, node.assembly.service.metrics.admission)
-    return local_findings(status, node.view, synced, progress)
+    check = node.start.self_check(show_details)
+    return local_findings(status, node.view, synced, progress, check, warnings)

@@ -18,15 +18,15 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
 def health_document(
-    status: NodeStatus, findings: Sequence[Finding], warnings: tuple[str, ...] = ()
+    status: NodeStatus, findings: Sequence[Finding]
 ) -> dict[str, Any]:
-    """Return the body of `/health` and `/readyz`. `warnings` do not affect readiness."""
+    """Return the body of `/health` and `/readyz`. Warnings do not affect readiness."""
     reasons = texts(findings, ERROR, PENDING)
     return {
         "status": "unhealthy" if reasons else "healthy",
         "node": status.node,
         "reasons": reasons,
-        "warnings": [*warnings, *texts(findings, WARNING)],
+        "warnings": texts(findings, WARNING),
     }
 
 
@@ -118,10 +118,12 @@ class StatusHandlers:
     async def health(self, request: RequestContext) -> Reply:
         parse_query(request.query)
         node, status = self._running(), self._status()
-        warnings = self._warnings(request.principal.user.is_operator)
+        is_operator = request.principal.user.is_operator
+        warnings = self._warnings(is_operator)
         if node is not None:
             warnings += node.warnings()
-        document = health_document(status, findings_of(status, node), warnings)
+        findings = findings_of(status, node, warnings, show_details=is_operator)
+        document = health_document(status, findings)
         code = 503 if document["reasons"] else 200
         # An unauthenticated probe gets no details.
         if not is_allowed(AccessRule.USER, request.principal.user):

@@ -25,6 +25,7 @@ _MAY_NEED_EVERY_POD: Final = (
     Kind.MEMBERSHIP_CHANGE,
     Kind.UNDER_REPLICATED,
     Kind.REPAIR_BLOCKED,
+    Kind.RESTORING,
 )
 
 

@@ -1,0 +1,52 @@
+"""What a node has found out about itself, encoded as in `shardkv.protocol.admin`.
+
+Versions up to 0.7.0 lack both RPCs, and callers continue without the report.
+"""
+
+from typing import Final, NamedTuple
+
+SELF_CHECK: Final = "admin.self_check"
+SELF_CHECK_DETAILS: Final = "admin.self_check_details"
+"""Returns the latest report with its details, which can quote paths. The request is empty."""
+
+
+class SelfCheckRequest(NamedTuple):
+    """Asks for a recent restart rehearsal (`shardkv/node/rehearser.py`)."""
+
+    nodes: tuple[str, ...]  # the running nodes, to which new connections must succeed
+    age_ms: int  # a successful rehearsal that began at most this long ago is not repeated
+    wait_ms: int  # after this long, the node replies with the result of an earlier rehearsal
+
+
+class Problem(NamedTuple):
+    """One reason why a node could not restart."""
+
+    subject: str  # such as "settings"
+    detail: str = ""
+
+
+class FailedConnection(NamedTuple):
+    """A port of another node to which a new connection failed."""
+
+    node: str
+    port: str  # "peer" or "client"
+    reason: str
+
+
+class Rehearsal(NamedTuple):
+    """The result of a restart rehearsal."""
+
+    problems: tuple[Problem, ...] = ()
+    failed_connections: tuple[FailedConnection, ...] = ()
+    is_restoring: int = 0  # 1 while the node has a restore to complete
+
+
+class SelfCheck(NamedTuple):
+    """The reply to both RPCs."""
+
+    rehearsal: Rehearsal = Rehearsal()
+    is_current: int = 1  # 0 if the requested rehearsal has not finished
+    warnings: tuple[str, ...] = ()
+    certificate_expiry: int = 0  # Unix time, including the CA's certificate; 0 without TLS
+    accepts_two_secrets: int = 0
+    has_details: int = 0  # 1 if `SELF_CHECK_DETAILS` would return more
