@@ -121,7 +121,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     monitoring.ACTIVITY: Rpc(AccessRule.USER, Startup.DEFERRED),
     monitoring.PROGRESS: Rpc(AccessRule.USER, Startup.DEFERRED),
     monitoring.PROBE: Rpc(AccessRule.USER, Startup.DEFERRED),
-    self_check.SELF_CHECK: Rpc(AccessRule.USER, Startup.DEFERRED),
+    self_check.SELF_CHECK: Rpc(AccessRule.USER, Startup.ANSWERED),
     monitoring.DISK: Rpc(AccessRule.USER, Startup.ANSWERED),
     feature_levels.FORMAT_QUERY: Rpc(AccessRule.USER, Startup.DEFERRED),
     events.EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
@@ -130,7 +130,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     # Monitoring that reveals keys or paths
     data_directories.DATA_DIRECTORIES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     alarms.ALARMS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
-    self_check.SELF_CHECK_DETAILS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    self_check.SELF_CHECK_DETAILS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     locks.LOCKS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Membership and self-healing
     admin.CREATE_GROUP: Rpc(

@@ -3,8 +3,6 @@
 `--events` shows the merged event logs of all nodes instead.
 """
 
-from shardkv.protocol.self_check import SelfCheck
-from shardkv.diagnosis.health import PENDING
 import asyncio
 import json
 import re
@@ -25,7 +23,7 @@ from rich.text import Text
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.cli.connection import ClusterConnection, ask_responding, connect_cluster
-from shardkv.cli.explain import disk_problems, health_json
+from shardkv.cli.explain import health_json
 from shardkv.cli.failures import Failure, refused
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
@@ -55,6 +53,7 @@ from shardkv.diagnosis.balance import (
 from shardkv.diagnosis.events import UNIQUE_KINDS, aspect_of
 from shardkv.diagnosis.health import (
     ERROR,
+    PENDING,
     UNAVAILABLE,
     WARNING,
     Kind,
@@ -87,6 +86,7 @@ from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
+from shardkv.protocol.self_check import SelfCheck
 from shardkv.util.text import shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
@@ -310,7 +310,9 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
         ask_responding(conn, found, STORAGE, NodeStorage),
     )
     messages = [text for one in alarms.values() for text in one.messages]
-    checked = {one.client for one in found.seen.values() if one and one.node in observed.self_checks}
+    checked = {
+        one.client for one in found.seen.values() if one and one.node in observed.self_checks
+    }
     warnings = [
         *observed.warnings,
         *(text for queue in hint_queues.values() for text in queue.warnings),

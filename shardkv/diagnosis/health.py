@@ -16,7 +16,6 @@ Progress shows only that the open files and connections work. Whether they could
 the subject of each node's restart rehearsal, which arrives in its `SelfCheck`.
 """
 
-from shardkv.protocol.self_check import SelfCheck
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
@@ -41,6 +40,7 @@ from shardkv.protocol.admin import (
     leaders_of,
 )
 from shardkv.protocol.monitoring import NodeProgress
+from shardkv.protocol.self_check import SelfCheck
 from shardkv.util.text import group_name, shown
 
 STALL_SECONDS: Final = 10.0

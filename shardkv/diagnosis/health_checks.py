@@ -1,8 +1,5 @@
 """Gather the evidence for `health.diagnose` from a cluster's nodes."""
 
-from shardkv.diagnosis.self_checks import AGE_SECONDS, fetch_self_checks
-from shardkv.diagnosis.ask_nodes import is_unsupported
-from shardkv.diagnosis.health import WARNING
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from itertools import permutations
@@ -10,13 +7,14 @@ from typing import Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
-from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.diagnosis.ask_nodes import call_node, is_unsupported
 from shardkv.diagnosis.controller_reports import fetch_report
 from shardkv.diagnosis.health import (
     ERROR,
     IDLE_AGE_SECONDS,
     PENDING,
     STALL_SECONDS,
+    WARNING,
     Confirmation,
     Finding,
     Kind,
@@ -24,6 +22,7 @@ from shardkv.diagnosis.health import (
     diagnose,
     texts,
 )
+from shardkv.diagnosis.self_checks import AGE_SECONDS, fetch_self_checks
 from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all
 from shardkv.errors import Unfinished
@@ -60,7 +59,9 @@ async def observe(transport: Transport, found: Survey, age: float = AGE_SECONDS)
         for at, one in replies.items()
         if isinstance(one, RpcError) and not isinstance(one, Refused)
     ]
-    return Observation(found, progress, report, unserved, links, warnings=warnings, self_checks=checks)
+    return Observation(
+        found, progress, report, unserved, links, warnings=warnings, self_checks=checks
+    )
 
 
 async def wait_until_healthy(

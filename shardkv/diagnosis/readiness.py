@@ -21,15 +21,14 @@ cannot serve any request, whether it is partitioned or the others are down. A st
 its leader unready, so the other nodes of the group stay in service.
 """
 
-from shardkv.protocol.self_check import SelfCheck
-from collections.abc import Sequence
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from shardctrler.types import View
 from shardkv.diagnosis.health import ERROR, PENDING, Finding, Kind, Observation, diagnose, texts
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.monitoring import NodeProgress
+from shardkv.protocol.self_check import SelfCheck
 
 
 def local_findings(
@@ -49,7 +48,13 @@ def local_findings(
         check, warnings: Further evidence, which never makes the node unready.
     """
     own = Survey({status.node: status}, {}, view, ())
-    observed = Observation(own, {status.node: progress or NodeProgress()}, warnings=warnings, synced=synced, self_checks={status.node: check or SelfCheck()})
+    observed = Observation(
+        own,
+        {status.node: progress or NodeProgress()},
+        warnings=warnings,
+        synced=synced,
+        self_checks={status.node: check or SelfCheck()},
+    )
     return [one for one in diagnose(observed) if one.kind is not Kind.DISK_FULL]
 
 

@@ -3,7 +3,6 @@
 This module performs no I/O.
 """
 
-from shardkv.protocol.self_check import SelfCheck
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
@@ -32,6 +31,7 @@ from shardkv.protocol.admin import (
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.monitoring import Activity, NodeDisk, NodeProgress
+from shardkv.protocol.self_check import SelfCheck
 
 SERVING = "serving"
 BUCKETS: Final = len(BOUNDS_US) + 1

@@ -8,7 +8,6 @@ The monitor only reads the event log (`shardkv/node/event_log.py`), so the log i
 or not a client is connected.
 """
 
-from shardkv.diagnosis.self_checks import peek_self_checks
 import asyncio
 import logging
 from collections import deque
@@ -21,6 +20,7 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.diagnosis.balance import fetch_activity, fetch_balance
 from shardkv.diagnosis.events import EventLog
+from shardkv.diagnosis.self_checks import peek_self_checks
 from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS, encode_json

@@ -205,6 +205,11 @@ def _node_metrics(status: NodeStatus, findings: list[Finding]) -> Iterator[Famil
         "1 if the node has shed load within the last few seconds.",
         int(Kind.SHEDDING_LOAD in kinds),
     )
+    yield _gauge(
+        "shardkv_restart_unsafe",
+        "1 if the node's last restart rehearsal failed; `shardkv status` gives the reason.",
+        int(Kind.CANNOT_RESTART in kinds),
+    )
     ready = not texts(findings, ERROR, PENDING)
     yield _gauge("shardkv_ready", "1 if the node is ready according to /readyz.", int(ready))
     yield _gauge(

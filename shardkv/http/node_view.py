@@ -1,6 +1,5 @@
 """The HTTP layer's view of its node: limited during startup, and complete once the node runs."""
 
-from shardkv.protocol.self_check import SelfCheck
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -27,6 +26,7 @@ from shardkv.node.event_log import EventRecorder
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
+from shardkv.protocol.self_check import SelfCheck
 
 if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
@@ -67,6 +67,8 @@ class StartingNode(NamedTuple):
     tls_not_after: Callable[[], float] | None = None
     """Returns when the node's certificates expire (`NodeTls.not_after`). None without TLS."""
     access: Callable[[], AccessStats] = AccessStats
+    self_check: Callable[[bool], SelfCheck] = lambda _: SelfCheck()
+    """Returns the node's latest report on itself, with its details if the argument is true."""
 
 
 class RunningNode(NamedTuple):

@@ -17,9 +17,7 @@ from shardkv.http.requests import RequestContext, header, parse_query
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
-def health_document(
-    status: NodeStatus, findings: Sequence[Finding]
-) -> dict[str, Any]:
+def health_document(status: NodeStatus, findings: Sequence[Finding]) -> dict[str, Any]:
     """Return the body of `/health` and `/readyz`. Warnings do not affect readiness."""
     reasons = texts(findings, ERROR, PENDING)
     return {

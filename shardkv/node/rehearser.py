@@ -5,8 +5,8 @@ Invariants:
 - **A caller gets current evidence, or is told that it is not current.** A result is reused only if
   it was a success, began recently enough for the caller, and covered the caller's nodes.
 - **One rehearsal runs at a time, with a pause after it,** however many callers ask.
-- **A new failure is reported only if it occurs twice,** because a renewal replaces a certificate
-  and its key one after the other, and a busy peer may miss one connection attempt.
+- **A rehearsal with a new failure is repeated before it counts,** because a renewal replaces a
+  certificate and its key one after the other, and a busy peer may miss one connection attempt.
 """
 
 import asyncio

@@ -1,17 +1,63 @@
-"""Startup checks that run before a node touches any data."""
+"""Startup checks that run before a node touches any data, and again in each restart rehearsal."""
 
+import importlib
 import logging
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from labrpc.system.resources import raise_open_file_limit
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
-from shardkv.datadir.disk_space import OPENING_BYTES, release_ballast
+from shardkv.datadir import location_check, node_directory, shard_count
+from shardkv.datadir.disk_space import BALLAST_FILE, OPENING_BYTES, release_ballast
 from shardkv.node import open_files
+from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.settings.values import OFF
 
 log = logging.getLogger("shardkv.node")
+
+
+def check_start(
+    directory: Path, load_settings: Callable[[], Settings], *, is_rehearsal: bool = False
+) -> tuple[NodeIdentity, Settings]:
+    """Run all checks, and return the node's identity and settings.
+
+    Raises:
+        ConfigError, DataUnusable: The node cannot start.
+    """
+    identity = node_directory.identity(directory)
+    settings = load_settings()
+    check_identity(directory, settings.config, identity)
+    if (nshards := shard_count.read_saved(directory)) is not None:
+        shard_count.check(directory, settings, nshards)
+    check_resources(directory, is_rehearsal=is_rehearsal)
+    check_tracing(settings.config)
+    if settings.config.log_to != "stderr":
+        _check_log_file(directory / node_directory.LOG_FILE)
+    return identity, settings
+
+
+def _check_log_file(file: Path) -> None:
+    try:
+        file.open("ab").close()
+    except OSError as error:
+        raise ConfigError(f"{file}: {error.strerror}") from error
+
+
+def check_tracing(settings: NodeConfig) -> None:
+    """Raise `ConfigError` if tracing is configured, but OpenTelemetry is not installed."""
+    if settings.trace_endpoint == OFF:
+        return
+    try:
+        importlib.import_module("shardkv.process.span_export")
+    except ImportError as error:
+        raise ConfigError(
+            f"trace_endpoint is set, but {error.name} is not installed; run pip "
+            "install opentelemetry-sdk opentelemetry-exporter-otlp-proto-http, or "
+            "remove the setting"
+        ) from None
 
 
 def check_identity(directory: Path, settings: NodeConfig, identity: NodeIdentity) -> None:
@@ -23,7 +69,7 @@ def check_identity(directory: Path, settings: NodeConfig, identity: NodeIdentity
         )
 
 
-def check_resources(directory: Path) -> None:
+def check_resources(directory: Path, *, is_rehearsal: bool = False) -> None:
     """Check the resources without which the node would fail shortly after starting.
 
     Raises:
@@ -38,7 +84,10 @@ def check_resources(directory: Path) -> None:
             "starting it"
         )
     free = shutil.disk_usage(directory).free
-    if free < OPENING_BYTES and (given := release_ballast(directory)):
+    if is_rehearsal:  # The ballast is kept for the real start.
+        ballast = directory / BALLAST_FILE
+        free += ballast.stat().st_size if location_check.is_present(ballast) else 0
+    elif free < OPENING_BYTES and (given := release_ballast(directory)):
         log.warning("the disk is full; released %d bytes of ballast", given)
         free = shutil.disk_usage(directory).free
     if free < OPENING_BYTES:

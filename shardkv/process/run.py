@@ -19,10 +19,10 @@ from typing import Final
 from raft.disk.records import NodeIdentity
 from raft.host.background import cancel_and_wait
 from shardkv import __version__
-from shardkv.datadir import node_directory, shard_count
+from shardkv.datadir import node_directory
 from shardkv.node import promotion
 from shardkv.process import logs, restored
-from shardkv.process.checks import check_identity, check_resources
+from shardkv.process.checks import check_start
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.process.node import Node
 from shardkv.settings import sources
@@ -66,12 +66,8 @@ def run(
     """
     lock = node_directory.NodeLock(directory)
     try:
-        identity = node_directory.identity(directory)
-        settings = load_settings(directory, flags, file)
-        check_identity(directory, settings.config, identity)
-        if (nshards := shard_count.read_saved(directory)) is not None:
-            shard_count.check(directory, settings, nshards)
-        check_resources(directory)
+        load = partial(load_settings, directory, flags, file)
+        identity, settings = check_start(directory, load)
         _open_log(directory, settings)
         if promotion.is_in_progress(directory, identity.node):
             promotion.ensure_secret(directory, settings.config)
@@ -80,7 +76,7 @@ def run(
         if restored.must_complete_restore(directory, is_child=lifeline is not None):
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
             background = partial(restored.replicate, directory)
-        return _run_logged(directory, settings, identity, lifeline, background)
+        return _run_logged(directory, settings, identity, load, lifeline, background)
     finally:
         lock.release()
 
@@ -111,12 +107,13 @@ def _run_logged(
     directory: Path,
     settings: Settings,
     identity: NodeIdentity,
+    load: Callable[[], Settings],
     lifeline: int | None,
     background: BackgroundWork | None,
 ) -> int:
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            return runner.run(_run_node(directory, settings, identity, lifeline, background))
+            return runner.run(_run_node(directory, settings, identity, load, lifeline, background))
     except BaseException as error:
         log.error("the node is exiting: %s: %s", type(error).__name__, error)
         raise
@@ -158,6 +155,7 @@ async def _run_node(
     directory: Path,
     settings: Settings,
     identity: NodeIdentity,
+    load: Callable[[], Settings],
     lifeline: int | None,
     background: BackgroundWork | None,
 ) -> int:
@@ -182,7 +180,7 @@ async def _run_node(
         if not stopping.done():
             stopping.set_exception(why)
 
-    node = Node(directory, settings, identity, end)
+    node = Node(directory, settings, identity, end, load)
     try:
         await _run_until_stopped(stopping, node.start())
         if not stopping.done():

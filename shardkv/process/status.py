@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from labrpc.transport import Transport
 from shardkv import __version__
@@ -17,8 +17,10 @@ from shardkv.cluster.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
 from shardkv.group.server.request_metrics import node_load
 from shardkv.node.peer_directories import PeerDirectories
+from shardkv.node.rehearser import Rehearser
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.node_auth import NodeAuth
+from shardkv.process.restart_checks import DATA_FILES
 from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
@@ -27,13 +29,27 @@ from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
 from shardkv.protocol.locks import LOCKS, Locks, summarize_locks
 from shardkv.protocol.monitoring import DISK, NodeDisk
+from shardkv.protocol.self_check import (
+    SELF_CHECK,
+    SELF_CHECK_DETAILS,
+    Problem,
+    SelfCheck,
+    SelfCheckRequest,
+)
 from shardkv.settings import values
 from shardkv.settings.backup_settings import settings_for_backup
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import AUTH_HINT, NodeConfig
+from shardkv.util.text import one_line
 
 if TYPE_CHECKING:
     from shardkv.http.node_view import AccessStats
+
+DETAIL_CHARACTERS_MAX: Final = 1000
+PROBLEMS_MAX: Final = 8
+REPAIRED_FILES: Final = (
+    "data files were damaged and repaired; `shardkv status` shows an operator which"
+)
 
 
 @dataclass(repr=False, eq=False)
@@ -52,6 +68,7 @@ class StatusReporter:
     components: Components
     _: KW_ONLY
     auth: NodeAuth
+    rehearser: Rehearser
     disk_space: DiskSpace
     database_sizes: DatabaseSizes
     peer_directories: PeerDirectories
@@ -66,6 +83,12 @@ class StatusReporter:
         async def storage(_: bytes) -> bytes:
             return admin.encode(await self.storage())
 
+        async def self_check(request: SelfCheckRequest) -> SelfCheck:
+            is_current = self.state.phase == "running" and await self.rehearser.refresh(request)
+            return self.self_check(False)._replace(is_current=int(is_current))
+
+        transport.serve(SELF_CHECK, admin.rpc_handler(SelfCheckRequest, self_check))
+        transport.serve(SELF_CHECK_DETAILS, _handler(lambda: self.self_check(True)))
         transport.serve(LOAD, _handler(self.load))
         transport.serve(STORAGE, storage)
         transport.serve(DISK, _handler(self._disk))
@@ -139,25 +162,50 @@ class StatusReporter:
         refusals, lost = self.auth.authenticator.audit.refusals, self.auth.audit_writer.lost
         return AccessStats(self._users_version(), self.auth.access.age, refusals, lost)
 
-    def health_warnings(self, show_keys: bool) -> tuple[str, ...]:
-        """Return the warnings that `/health` lists.
+    def self_check(self, show_details: bool) -> SelfCheck:
+        """Return the latest restart rehearsal and the node's current warnings.
 
         Args:
-            show_keys: Whether the caller is allowed to see the names of all keys.
+            show_details: Whether the caller may see data paths and the text of settings.
         """
-        background, authenticator = self.components.background, self.auth.authenticator
-        expiring = self.auth.tls.warnings(time.time()) if self.auth.tls is not None else ()
-        at_risk = background.maintenance.healer.warnings() if background is not None else ()
+        databases, rehearsal = self.components.databases, self.rehearser.latest
+        damaged, repaired = (databases.alarms, databases.warnings) if databases else ((), ())
+        found = (*(Problem(DATA_FILES, text) for text in damaged), *rehearsal.problems)
+        problems = dict.fromkeys(
+            Problem(subject, one_line(detail, DETAIL_CHARACTERS_MAX) if show_details else "")
+            for subject, detail in found
+        )
+        if repaired and not show_details:
+            repaired = (REPAIRED_FILES,)
+        tls = self.auth.tls
+        return SelfCheck(
+            rehearsal._replace(problems=tuple(problems)[:PROBLEMS_MAX]),
+            warnings=(*self._warnings(), *repaired),
+            certificate_expiry=0 if tls is None else max(0, int(tls.not_after())),
+            accepts_two_secrets=int(self.auth.accepts_two_secrets),
+            has_details=int(not show_details and bool(problems or repaired)),
+        )
+
+    def _warnings(self) -> tuple[str, ...]:
+        authenticator = self.auth.authenticator
         is_open = not authenticator.has_table or authenticator.users.is_open
         return (
             *(warning for warning in self.settings.warnings if is_open or AUTH_HINT not in warning),
             *self.disk_space.warnings,
             *(layer.host.catch_up.warnings if (layer := self.components.replicas) else ()),
-            *expiring,
-            *self._alarms(show_keys).messages,
-            *at_risk,
+            *self.auth.warnings(time.time()),
             *self._connection_warnings(),
         )
+
+    def cluster_warnings(self, show_keys: bool) -> tuple[str, ...]:
+        """Return the evidence for `/health` that `status` gets from `ALARMS` and from the healer.
+
+        Args:
+            show_keys: Whether the caller is allowed to see the names of all keys.
+        """
+        background = self.components.background
+        at_risk = background.maintenance.healer.warnings() if background is not None else ()
+        return (*self._alarms(show_keys).messages, *at_risk)
 
     def _connection_warnings(self) -> tuple[str, ...]:
         refused = (NODE_AUTH_REQUIRED,) if self.auth.access.is_refused else ()

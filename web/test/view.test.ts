@@ -3,7 +3,7 @@ import type { Finding } from '../src/model/documents'
 import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
-import { balanceNotes, cellOf, groupBadge, groupColour, nextGid, loadBadge, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
+import { balanceNotes, cellOf, findingBadges, groupBadge, groupColour, nextGid, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors } from '../src/model/view'
 import { viewOf } from '../src/model/places'
 import { cluster, group, held, node, serving, silent } from './documents'
 
@@ -23,20 +23,17 @@ describe('nodes and groups', () => {
   })
 
   it.each([
-    ['starting', node('n1', { state: 'starting' })],
-    ['partitioned', node('n1', { health: 'suspect' })],
-    ['disk full', node('n1', { roomy: false })],
-    ['slow disk', node('n1', { quick: false })],
-    [undefined, node('n1', { health: null, roomy: null, quick: null })],
-    [undefined, silent('n1')],
-  ])('the trouble of a node is %s', (text, given) => {
-    expect(troubleBadge(given)?.text).toBe(text)
-  })
-
-  it('only a node that reports shedding load gets that badge', () => {
-    expect(loadBadge(node('n1', { shedding: true, quick: false }))).toMatchObject({ tone: 'warn', text: 'shedding load' })
-    expect(loadBadge(node('n1', { shedding: false }))).toBeNull()
-    expect(loadBadge(node('n1'))).toBeNull()
+    ['node_starting', 'pending', 'starting', 'warn'],
+    ['link_broken', 'warning', 'partitioned', 'warn'],
+    ['disk_full', 'error', 'disk full', 'bad'],
+    ['disk_full', 'warning', 'disk full', 'warn'],
+    ['disk_slow', 'warning', 'slow disk', 'warn'],
+    ['shedding_load', 'warning', 'shedding load', 'warn'],
+    ['cannot_restart', 'error', 'cannot restart', 'bad'],
+  ] as const)('a %s finding with severity %s gives only its node a badge', (kind, severity, text, tone) => {
+    const finding = { kind, severity, text: 'the reason', node: 'n1', group: null }
+    expect(findingBadges(node('n1', { state: 'starting' }), [finding, finding])).toEqual([{ tone, text, more: 'the reason' }])
+    expect(findingBadges(node('n2', { roomy: false }), [finding])).toEqual([])
   })
 
   it.each([

@@ -15,21 +15,24 @@ export function nodeBadge(node: NodeDocument): Badge {
   return node.health === 'dead' ? { tone: 'bad', text: 'DEAD', more } : { tone: 'warn', text: 'SUSPECT', more }
 }
 
-/** Returns a badge for a node that responds but cannot serve normally, or null. */
-export function troubleBadge(node: NodeDocument): Badge | null {
-  if (node.state === 'silent') return null
-  if (node.state !== 'running') return { tone: 'warn', text: node.state }
-  if (node.health === 'suspect' || node.health === 'dead') {
-    return { tone: 'warn', text: 'partitioned', more: 'unreachable from the controller leader' }
-  }
-  if (node.roomy === false) return { tone: 'bad', text: 'disk full', more: 'too little space for writes, or for a replica to catch up' }
-  if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'hands leadership to faster nodes, if there are any' }
-  return null
+/** Labels for the kinds of findings that concern a whole node. */
+const NODE_LABELS: Record<string, string> = {
+  link_broken: 'partitioned',
+  disk_full: 'disk full',
+  disk_slow: 'slow disk',
+  shedding_load: 'shedding load',
+  cannot_restart: 'cannot restart',
+  restoring: 'restoring',
+  node_warning: 'warning',
 }
 
-/** Returns a badge for a node that is shedding load, or null. It can accompany a slow disk, which may be the cause. */
-export function loadBadge({ shedding }: NodeDocument): Badge | null {
-  return shedding ? { tone: 'warn', text: 'shedding load', more: 'receives more requests than it can serve' } : null
+/** Returns a badge for each kind of finding about a node. The server's diagnosis alone decides what is wrong. */
+export function findingBadges(node: NodeDocument, findings: readonly Finding[]): Badge[] {
+  return Object.entries({ node_starting: node.state, ...NODE_LABELS }).flatMap(([kind, text]): Badge[] => {
+    const own = findings.filter((one) => one.node === node.node && one.kind === kind)
+    if (own[0] === undefined) return []
+    return [{ tone: own.some((one) => one.severity === 'error') ? 'bad' : 'warn', text, more: own[0].text }]
+  })
 }
 
 /** The placement state of a node that is out of service, or null. */

@@ -1,11 +1,11 @@
-import type { NodeDocument } from '../model/documents'
+import type { Finding, NodeDocument } from '../model/documents'
 import { bytes, count, duration, milliseconds, NONE, rate } from '../model/format'
 import { isUneven, shareLabel } from '../model/rebalancing'
-import { groupColour, groupName, keptBadge, loadBadge, nodeBadge, placementBadge, troubleBadge } from '../model/view'
+import { findingBadges, groupColour, groupName, keptBadge, nodeBadge, placementBadge } from '../model/view'
 import { BadgeView, Scroller } from './parts'
 import { useKnown } from './store'
 
-export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: string }) {
+export function NodeTable({ nodes, findings, by }: { nodes: readonly NodeDocument[]; findings: readonly Finding[]; by: string }) {
   const addresses = useKnown((state) => state.addresses)
   return (
     <Scroller label="Table of nodes">
@@ -28,7 +28,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
         </thead>
         <tbody>
           {nodes.map((node) => (
-            <Row key={node.node} node={node} own={node.node === by} http={addresses.get(node.node)} />
+            <Row key={node.node} node={node} findings={findings} own={node.node === by} http={addresses.get(node.node)} />
           ))}
         </tbody>
       </table>
@@ -36,9 +36,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
   )
 }
 
-function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: string | undefined }) {
-  const trouble = troubleBadge(node)
-  const load = loadBadge(node)
+function Row({ node, findings, own, http }: { node: NodeDocument; findings: readonly Finding[]; own: boolean; http: string | undefined }) {
   const placement = placementBadge(node)
   const kept = keptBadge(node)
   return (
@@ -49,8 +47,7 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
       </th>
       <td>
         <BadgeView badge={nodeBadge(node)} />
-        {trouble !== null && <div><BadgeView badge={trouble} /></div>}
-        {load !== null && <div><BadgeView badge={load} /></div>}
+        {findingBadges(node, findings).map((badge) => <div key={badge.text}><BadgeView badge={badge} /></div>)}
         {placement !== null && <div><BadgeView badge={placement} /></div>}
         {kept !== null && <div><BadgeView badge={kept} /></div>}
       </td>

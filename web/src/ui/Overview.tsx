@@ -20,7 +20,7 @@ export function Overview() {
       <Figures />
       <div className="overview">
         <Panel title="Nodes" id="nodes" className="wide">
-          <NodeTable nodes={cluster.nodes} by={cluster.by} />
+          <NodeTable nodes={cluster.nodes} findings={cluster.findings ?? []} by={cluster.by} />
         </Panel>
         <div className="stack">
           <Panel title="Groups" id="groups">

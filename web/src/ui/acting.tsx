@@ -6,7 +6,7 @@ import { type Action, act } from '../api/actions'
 import { Refused } from '../api/http'
 import { consequences, incomplete } from '../model/consequences'
 import type { ClusterDocument } from '../model/documents'
-import { groupName, nextGid, nodeBadge, successors, troubleBadge } from '../model/view'
+import { groupName, nextGid, nodeBadge, successors } from '../model/view'
 import { Field, Select } from './fields'
 import { Mark } from './parts'
 import { useKnown } from './store'
@@ -234,7 +234,7 @@ function Fields({ action, now, change }: FieldsProps) {
                 <Checkbox key={node.node} value={node.node} className="check">
                   <span className="check-box" aria-hidden="true" />
                   {node.node}
-                  {node.state !== 'running' && ` (${(troubleBadge(node) ?? nodeBadge(node)).text})`}
+                  {node.state !== 'running' && ` (${node.state === 'silent' ? nodeBadge(node).text : node.state})`}
                 </Checkbox>
               ))}
             </div>

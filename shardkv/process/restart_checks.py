@@ -1,0 +1,163 @@
+"""The steps of a restart rehearsal: what startup does, short of taking the lock and the ports.
+
+A running node keeps working with files and connections that it could never open again. So each
+step here begins with what is on disk now, and calls the function that startup calls. A condition
+that is added to one of those is rehearsed too. `node/rehearser.py` decides when this runs.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from labrpc.errors import CannotListen, Refused, RpcError
+from labrpc.grpc.addresses import check_bindable
+from labrpc.transport import Address, Transport
+from raft.disk.records import NodeIdentity
+from raft.errors import DataUnusable
+from shardctrler.types import NodeAddresses
+from shardkv.cluster.backup.replication import pending_plan
+from shardkv.datadir import location_check, shard_count
+from shardkv.diagnosis.ask_nodes import call_node, try_call
+from shardkv.node.auth.node_tls import advertised_addresses
+from shardkv.process import checks
+from shardkv.process.components import Components, ProcessState
+from shardkv.process.node_auth import Credentials, load_credentials, run_in_thread
+from shardkv.protocol.placement import PING, Pong
+from shardkv.protocol.self_check import FailedConnection, Problem, Rehearsal
+from shardkv.settings.sources import Settings
+from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.settings.values import OFF
+
+CONNECT_SECONDS: Final = 2.0
+SETTINGS: Final = "settings"
+CREDENTIALS: Final = "certificates or secrets"
+DATA_FILES: Final = "data files"
+_FILE_ADVICE: Final = "Correct or restore the file while the node is still running"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestartChecks:
+    """Rehearses the restart of one node.
+
+    Args:
+        running: The settings with which the node started.
+        load_settings: Loads the settings again, with the same flags and environment.
+        peers: The transport with the node's open connections to peer ports.
+    """
+
+    directory: Path
+    identity: NodeIdentity
+    running: NodeConfig
+    load_settings: Callable[[], Settings]
+    state: ProcessState
+    components: Components
+    peers: Transport
+
+    def registered(self) -> Mapping[str, NodeAddresses]:
+        view = self.components.view
+        return {} if view is None else {str(n): at for n, at in view.directory.nodes.items()}
+
+    async def run(self, nodes: Collection[str] | None) -> Rehearsal:
+        """Run every step whose inputs could be loaded.
+
+        Args:
+            nodes: The nodes that must accept new connections, or None for all that are running.
+        """
+        problems: list[Problem] = []
+        if (databases := self.components.databases) is not None:
+            problems += [Problem(DATA_FILES, text) for text in await databases.restart_problems()]
+        is_restoring, failed = False, []
+        with _reporting(SETTINGS, problems):
+            config, is_restoring = await run_in_thread(self._check_directory)
+            await self._check_new_ports(config)
+            with _reporting(CREDENTIALS, problems):
+                credentials = await run_in_thread(lambda: load_credentials(self.directory, config))
+                problems += [Problem(CREDENTIALS, text) for text in self._flaws_of(credentials)]
+                if not self._flaws_of(credentials):
+                    failed = await self._connect(credentials, nodes)
+        return Rehearsal(tuple(problems), tuple(failed), int(is_restoring))
+
+    def _check_directory(self) -> tuple[NodeConfig, bool]:
+        """Return the settings of the next start, and whether it would continue a restore."""
+        directory = self.directory
+        location_check.check(directory, new=False)
+        identity, settings = checks.check_start(directory, self.load_settings, is_rehearsal=True)
+        if identity != self.identity:
+            raise DataUnusable(
+                f"{directory}: now belongs to node {identity.node} of cluster "
+                f"{identity.cluster.hex()}. Put this node's own directory back"
+            )
+        if self.state.shards.certain:
+            shard_count.check_against_data(directory, settings, self.state.shards.nshards)
+        return settings.config, pending_plan(directory) is not None
+
+    async def _check_new_ports(self, config: NodeConfig) -> None:
+        """Check that edited addresses can be bound. A restart frees the node's present ports."""
+        held = _bind_addresses(self.running)
+        held_ports = {address.rpartition(":")[2] for address in held}
+        for address in sorted(_bind_addresses(config) - held):
+            host, _, port = address.rpartition(":")
+            await check_bindable(Address(f"{host}:0" if port in held_ports else address))
+
+    def _flaws_of(self, credentials: Credentials) -> tuple[str, ...]:
+        return credentials.problems
+
+    async def _connect(
+        self, credentials: Credentials, nodes: Collection[str] | None
+    ) -> list[FailedConnection]:
+        """Open a new connection to both ports of the other nodes, and return the failures."""
+        transport = credentials.transport(self.identity.cluster, self.identity.node)
+
+        async def connect(node: str, at: NodeAddresses) -> list[FailedConnection]:
+            ports = {"peer": at.peer, "client": at.client}
+            reasons = await asyncio.gather(*(_ping(transport, node, to) for to in ports.values()))
+            if any(reasons) and nodes is None and not await self._is_running(node, at):
+                return []
+            failures = zip(ports, reasons, strict=True)
+            return [FailedConnection(node, port, reason) for port, reason in failures if reason]
+
+        attempts = [
+            connect(node, at)
+            for node, at in self.registered().items()
+            if node != self.identity.node and (nodes is None or node in nodes)
+        ]
+        try:
+            return [one for failures in await asyncio.gather(*attempts) for one in failures]
+        finally:
+            await transport.close()
+
+    async def _is_running(self, node: str, at: NodeAddresses) -> bool:
+        return await try_call(self.peers, at.peer, PING, Pong, seconds=CONNECT_SECONDS) == (node,)
+
+
+async def _ping(transport: Transport, node: str, address: str) -> str:
+    """Return why `node` does not accept a call at `address`, or "" if it does."""
+    try:
+        reply = await call_node(transport, address, PING, Pong, seconds=CONNECT_SECONDS)
+    except Refused as refusal:
+        if refusal.code == "UNIMPLEMENTED":
+            return ""  # An older node has admitted the connection, but lacks this RPC.
+        return f"{refusal.message}. Check the certificates and the node secret of both nodes"
+    except RpcError as error:
+        return f"{error}. Allow new connections to {address}: check firewalls, proxies and DNS"
+    if reply != (node,):
+        return f"{reply.node} responds at {address}. Check DNS and the nodes' addresses"
+    return ""
+
+
+def _bind_addresses(config: NodeConfig) -> set[str]:
+    return {config.bind_address(at) for _, at in advertised_addresses(config) if at != OFF}
+
+
+@contextmanager
+def _reporting(subject: str, problems: list[Problem]) -> Iterator[None]:
+    """End the block at an error with which startup would exit, and add it to `problems`."""
+    try:
+        yield
+    except (ConfigError, CannotListen) as error:
+        problems.append(Problem(subject, f"{error}. {_FILE_ADVICE}"))
+    except (DataUnusable, OSError) as error:
+        problems.append(Problem(DATA_FILES, str(error)))
