@@ -98,6 +98,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} is slow: most fsyncs take over 50 ms"
+      - alert: ShardkvRestartUnsafe
+        expr: shardkv_restart_unsafe == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} would not work after a restart; run shardkv status"
       - alert: ShardkvReplicasDiffer
         expr: shardkv_shards_differing > 0
         for: 15m

@@ -228,6 +228,18 @@ tests:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "the disk of n1 is slow: most fsyncs take over 50 ms"}
 
+  - name: a restart rehearsal that keeps failing fires an alert
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_restart_unsafe{instance="n1"}', values: "1x5"}
+      - {series: 'shardkv_restart_unsafe{instance="n2"}', values: "0 0 0 1 0"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ShardkvRestartUnsafe
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: n1}
+            exp_annotations: {summary: "n1 would not work after a restart; run shardkv status"}
+
   - name: sustained load shedding fires an alert despite a lull, but a spike does not
     interval: 1m
     input_series:

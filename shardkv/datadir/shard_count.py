@@ -109,6 +109,15 @@ def check(directory: Path, settings: Settings, nshards: int) -> None:
         )
 
 
+def check_saved(directory: Path, saved: int | None, in_data: int | None) -> None:
+    """Raise `DataUnusable` if both numbers of shards are known, and they differ."""
+    if None not in (saved, in_data) and saved != in_data:
+        raise DataUnusable(
+            f"{directory}: the data has {in_data} shards, but {directory / FILE} records "
+            f"{saved}: files from different nodes were mixed up. Restore this node's own files"
+        )
+
+
 async def determine(
     directory: Path,
     settings: Settings,
@@ -127,11 +136,7 @@ async def determine(
     """
     known = read_saved(directory)
     found = await _count_from_replicas(log_store, data_disk, logs_too=known is None)
-    if None not in (known, found) and known != found:
-        raise DataUnusable(
-            f"{directory}: the data has {found} shards, but {directory / FILE} records "
-            f"{known}: files from different nodes were mixed up. Restore this node's own files"
-        )
+    check_saved(directory, known, found)
     nshards = found if known is None else known
     if nshards is None and query_nodes is not None:
         nshards = agreed_count(await query_nodes())

@@ -19,12 +19,12 @@ from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
 from shardctrler.types import NodeAddresses
 from shardkv.cluster.backup.replication import pending_plan
-from shardkv.datadir import location_check, shard_count
+from shardkv.datadir import location_check, node_secret, shard_count
 from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.node.auth.node_tls import advertised_addresses
 from shardkv.process import checks
 from shardkv.process.components import Components, ProcessState
-from shardkv.process.node_auth import Credentials, load_credentials, run_in_thread
+from shardkv.process.node_auth import Credentials, NodeAuth, load_credentials, run_in_thread
 from shardkv.protocol.placement import PING, Pong
 from shardkv.protocol.self_check import FailedConnection, Problem, Rehearsal
 from shardkv.settings.sources import Settings
@@ -54,6 +54,7 @@ class RestartChecks:
     load_settings: Callable[[], Settings]
     state: ProcessState
     components: Components
+    auth: NodeAuth
     peers: Transport
 
     def registered(self) -> Mapping[str, NodeAddresses]:
@@ -66,6 +67,7 @@ class RestartChecks:
         Args:
             nodes: The nodes that must accept new connections, or None for all that are running.
         """
+        await self.auth.reload()  # Success then also means that changed secrets are in effect.
         problems: list[Problem] = []
         if (databases := self.components.databases) is not None:
             problems += [Problem(DATA_FILES, text) for text in await databases.restart_problems()]
@@ -75,23 +77,29 @@ class RestartChecks:
             await self._check_new_ports(config)
             with _reporting(CREDENTIALS, problems):
                 credentials = await run_in_thread(lambda: load_credentials(self.directory, config))
-                problems += [Problem(CREDENTIALS, text) for text in self._flaws_of(credentials)]
-                if not self._flaws_of(credentials):
+                has_peers = len(self.registered()) > 1
+                flaws = credentials.problems if has_peers else credentials.problems_without_peers
+                problems += [Problem(CREDENTIALS, text) for text in flaws]
+                if has_peers and not flaws:
                     failed = await self._connect(credentials, nodes)
+                if self.auth.secret and not credentials.secret:
+                    raise ConfigError(f"{self.directory / node_secret.FILE}: the file is missing")
         return Rehearsal(tuple(problems), tuple(failed), int(is_restoring))
 
     def _check_directory(self) -> tuple[NodeConfig, bool]:
         """Return the settings of the next start, and whether it would continue a restore."""
         directory = self.directory
         location_check.check(directory, new=False)
+        nshards = self.state.shards.nshards if self.state.shards.certain else None
+        shard_count.check_saved(directory, shard_count.read_saved(directory), nshards)
         identity, settings = checks.check_start(directory, self.load_settings, is_rehearsal=True)
         if identity != self.identity:
             raise DataUnusable(
                 f"{directory}: now belongs to node {identity.node} of cluster "
                 f"{identity.cluster.hex()}. Put this node's own directory back"
             )
-        if self.state.shards.certain:
-            shard_count.check_against_data(directory, settings, self.state.shards.nshards)
+        if nshards is not None:
+            shard_count.check(directory, settings, nshards)
         return settings.config, pending_plan(directory) is not None
 
     async def _check_new_ports(self, config: NodeConfig) -> None:
@@ -101,9 +109,6 @@ class RestartChecks:
         for address in sorted(_bind_addresses(config) - held):
             host, _, port = address.rpartition(":")
             await check_bindable(Address(f"{host}:0" if port in held_ports else address))
-
-    def _flaws_of(self, credentials: Credentials) -> tuple[str, ...]:
-        return credentials.problems
 
     async def _connect(
         self, credentials: Credentials, nodes: Collection[str] | None
@@ -142,7 +147,7 @@ async def _ping(transport: Transport, node: str, address: str) -> str:
             return ""  # An older node has admitted the connection, but lacks this RPC.
         return f"{refusal.message}. Check the certificates and the node secret of both nodes"
     except RpcError as error:
-        return f"{error}. Allow new connections to {address}: check firewalls, proxies and DNS"
+        return f"{error}. Allow new connections to {address}: check firewalls, DNS and certificates"
     if reply != (node,):
         return f"{reply.node} responds at {address}. Check DNS and the nodes' addresses"
     return ""

@@ -48,6 +48,7 @@ class ThreadedNode:
 
     Attributes:
         given: The values of the settings that are not at their default.
+        flags: The flags with which the node would start again.
     """
 
     node: Node
@@ -56,6 +57,7 @@ class ThreadedNode:
         self, directory: Path, given: dict[str, Any], loop: asyncio.AbstractEventLoop
     ) -> None:
         self.directory, self.given, self.loop = directory, given, loop
+        self.flags = as_flags(given)
         self.tls = None
         if "tls_ca" in given:
             self.tls = TlsFiles(
@@ -122,8 +124,13 @@ def threaded_node(directory: Path, **given: Any) -> Iterator[ThreadedNode]:
     node_directory.create(directory, cluster=b"c" * 16, settings=stored, generated_id=True)
     settings, fatal = load_settings(directory, as_flags(given), None), []
 
+    def reload():
+        return load_settings(directory, running.flags, None)
+
     async def start() -> None:
-        running.node = Node(directory, settings, node_directory.identity(directory), fatal.append)
+        running.node = Node(
+            directory, settings, node_directory.identity(directory), fatal.append, reload
+        )
         stack.callback(lambda: running.run(running.node.stop(hand_over=False)))
         await running.node.start()
         alone = replace(settings.config, seeds=(settings.config.client,))
