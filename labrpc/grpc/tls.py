@@ -2,7 +2,8 @@
 
 One `Tls` configures both a port and the outgoing connections of its transport. The certificates are
 fetched for every incoming handshake and every new outgoing connection, so certificates that are
-rotated on disk take effect without a restart. Existing connections are not affected.
+rotated on disk take effect without a restart. Open outgoing connections are replaced
+(`GrpcTransport.reauthenticate`).
 
 As usual in TLS, the client verifies that the server's certificate matches the host that it dialed.
 A port that requires client certificates verifies that its CA signed them, and may also check their

@@ -5,9 +5,10 @@ error can name the unavailable ones.
 """
 
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, NamedTuple, TypeVar
@@ -98,7 +99,7 @@ class _ConnectionOptions(NamedTuple):
     addresses: tuple[str, ...]
     files: TlsFiles | None
     login: Login | None
-    node_secret: bytes = b""
+    read_node_secret: Callable[[], bytes] = bytes
 
 
 def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
@@ -115,22 +116,23 @@ def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
     settings = sources.load(environment=sources.environment(), file=file).config
     known = (settings.client, *node_directory.load_endpoints(directory))
     addresses = request.addresses() if request.endpoints else tuple(dict.fromkeys(known))
-    secret = node_secret.read(directory, settings.node_secret_file)
+    read_secret = partial(node_secret.read, directory, settings.node_secret_file)
+    read_secret()  # Report an unusable file before connecting.
     return _ConnectionOptions(
-        settings.node, addresses, tls_files_of(settings) or request.tls(), None, secret
+        settings.node, addresses, tls_files_of(settings) or request.tls(), None, read_secret
     )
 
 
-def _fallback_node_secret(login: Login, found: ClusterInfo) -> bytes:
-    """Return the node secret if the environment names its file and no user is logged in, else b"".
+def _fallback_secret_file(login: Login, found: ClusterInfo) -> Path | None:
+    """Return the node secret's file if the environment names it and no user is logged in.
 
     This lets administrative commands work inside a node's container, and when the cluster admits
-    only nodes. Raises ConfigError.
+    only nodes.
     """
     file = sources.environment().get(sources.variable("node_secret_file"), OFF)
     if is_off(file) or login.saved_path is None or login.saved_file(found) is not None:
-        return b""
-    return node_secret.read(Path(), Path(file))
+        return None
+    return Path(file)
 
 
 async def discover_at(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
@@ -175,13 +177,17 @@ async def connect_cluster(
     if caller.login is not None:
         caller.login.check(addresses, tls)
     found = await discover_at(request, addresses, tls)
-    if caller.login is not None and (secret := _fallback_node_secret(caller.login, found)):
-        caller = caller._replace(login=None, node_secret=secret)
+    if caller.login is not None and (file := _fallback_secret_file(caller.login, found)):
+        caller = caller._replace(
+            login=None, read_node_secret=partial(node_secret.read, Path(), file)
+        )
     if caller.login is not None:
         login = await with_stored_spelling(caller.login, found, tls, addresses, STATUS_SECONDS)
         credential = await credential_for(login, found, tls)
     else:
-        credential = node_secret.proof(caller.node_secret, found.cluster, caller.name)
+        credential = node_secret.reloading_proof(
+            caller.read_node_secret, found.cluster, caller.name
+        )
     transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=credential)
     conn = ClusterConnection(transport, addresses, found.cluster)
     try:

@@ -9,6 +9,7 @@ later takes the secret from a neighboring directory, or must be given a copy.
 
 import secrets
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -34,7 +35,7 @@ def read(directory: Path, secret_file: Path | None = None) -> bytes:
     if secret_file is None and _is_absent(file):
         return b""
     # The bytes are not decoded here: see `node_secret_variants`.
-    found = secret_files.read_bytes(
+    found = secret_files.read_reloadable(
         file, "node_secret_file" if secret_file else "node secret"
     ).strip()
     if len(found) < BYTES_MIN:
@@ -67,6 +68,25 @@ def find_or_generate(directories: Iterable[Path]) -> bytes:
 
 def write(directory: Path, secret: bytes) -> None:
     replace_file(directory / FILE, secret + b"\n", mode=0o600)
+
+
+def reloading_proof(
+    read_secret: Callable[[], bytes], cluster: bytes, sender: str
+) -> Callable[[str], bytes] | None:
+    """Like `proof`, but read the secret for each connection, so that a command survives a rotation.
+
+    Raises:
+        ConfigError: The secret cannot be read now. After that, the last usable secret is used.
+    """
+    secret = read_secret()
+
+    def prove(to: str) -> bytes:
+        nonlocal secret
+        with suppress(ConfigError):  # The file may be in the middle of being replaced.
+            secret = read_secret() or secret
+        return node_proof(secret, cluster, sender, to)
+
+    return prove if secret else None
 
 
 def proof(secret: bytes, cluster: bytes, sender: str) -> Callable[[str], bytes] | None:

@@ -82,7 +82,9 @@ async def _serve(config: GatewayConfig, report: Callable[[str], None]) -> None:
     if config.files is not None and config.files.certificate is not None:
         # `ClusterStore` reloads the certificate separately, for the gateway's role as a client.
         ports = (config.listen if config.listen_tls else None, config.http)
-        roles = Roles(server=True, hosts=tuple(port[0].strip("[]") for port in ports if port))
+        roles = Roles(
+            server=True, hosts=tuple(port[0].strip("[]") for port in ports if port), grpc=False
+        )
         watched = CertificateReloader(config.files, time.monotonic, lambda: roles)
         https = reloading_context(watched, ask=False)
         tls = reloading_context(watched, ask=config.tls_client_auth) if config.listen_tls else None

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
+from weakref import WeakSet
 
 from labrpc.address_book import AddressBook
 from labrpc.errors import Refused, RpcError, Unreachable
@@ -130,6 +131,8 @@ class NodeAuth:
             *_secret_readers(directory, config), self._rejecting_peers, self._on_secrets_changed
         )
         self._authorizers: list[RpcAuthorizer] = []
+        self._transports: WeakSet[GrpcTransport] = WeakSet()
+        self._presented = self.secret
         self._reloading: asyncio.Task[None] | None = None
         proves = bool(self.secret) or (self.tls is not None and config.tls_client_auth)
         self.access = AccessFeed(
@@ -195,6 +198,10 @@ class NodeAuth:
         for authorizer in self._authorizers:
             authorizer.set_secrets(self.secret, self._secrets.accepted)
         self.authenticator.reauthenticate()
+        if self.secret != self._presented:
+            self._presented = self.secret
+            for transport in self._transports:
+                transport.reauthenticate()
 
     async def _rejecting_peers(self, secret: bytes) -> list[str]:
         """Return the nodes that reject a new connection with `secret`."""
@@ -244,11 +251,15 @@ class NodeAuth:
             )
 
         clients = make("clients", config.client, shares.clients)
-        return clients, make("peers", config.peer, shares.peers)
+        peers = make("peers", config.peer, shares.peers)
+        self._transports.update((clients, peers))
+        return clients, peers
 
     def make_watch_transport(self) -> GrpcTransport:
         """Create separate connections for the watches that this node runs for HTTP clients."""
-        return self._make_transport(tls=self.tls.peers if self.tls is not None else None)
+        transport = self._make_transport(tls=self.tls.peers if self.tls is not None else None)
+        self._transports.add(transport)
+        return transport
 
 
 async def run_in_thread(work: Callable[[], T]) -> T:
@@ -275,6 +286,6 @@ def transport_as_node(directory: Path, settings: NodeConfig) -> GrpcTransport:
     files = tls_files_of(settings)
     tls = files.dialling(time.monotonic) if files is not None else None
     cluster = node_directory.identity(directory).cluster
-    secret = node_secret.read(directory, settings.node_secret_file)
-    proof = node_secret.proof(secret, cluster, settings.node)
+    read_secret, _ = _secret_readers(directory, settings)
+    proof = node_secret.reloading_proof(read_secret, cluster, settings.node)
     return GrpcTransport(cluster, settings.node, tls=tls, credential=proof)

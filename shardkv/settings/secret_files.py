@@ -7,6 +7,7 @@ was given in place of its file's name.
 
 import os
 import re
+import stat
 import unicodedata
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
@@ -97,6 +98,31 @@ def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
     name = one_line(os.fspath(file), PATH_CHARACTERS_MAX) if is_public else display_name(file)
     # Raised outside the handler because the OSError contains the name.
     raise ConfigError(f"{label}: {name}: {why}")
+
+
+_pipe_contents: Final[dict[Path, bytes]] = {}
+_regular_files: Final[set[Path]] = set()
+
+
+def read_reloadable(file: Path, label: str, *, is_public: bool = False) -> bytes:
+    """Like `read_bytes`, for a file that a running process reads repeatedly.
+
+    A pipe is read only once, because a second read would block or find it empty.
+    """
+    if file in _pipe_contents:
+        return _pipe_contents[file]
+    try:
+        is_pipe = stat.S_ISFIFO(file.stat().st_mode)
+    except (OSError, ValueError):  # `read_bytes` reports the cause.
+        is_pipe = False
+    if is_pipe and file in _regular_files:
+        raise ConfigError(f"{label}: {display_name(file)}: was replaced by a pipe")
+    data = read_bytes(file, label, is_public=is_public)
+    if is_pipe:
+        _pipe_contents[file] = data
+    else:
+        _regular_files.add(file)
+    return data
 
 
 def read_line(file: Path, label: str) -> str:

@@ -81,7 +81,9 @@ def _read_source(setting: str, source: Source) -> bytes:
     text = pem.text_of(source)
     if text is not None:
         return text.encode(errors="replace")
-    return secret_files.read_bytes(Path(_path(source)), setting, is_public=setting != "tls_key")
+    return secret_files.read_reloadable(
+        Path(_path(source)), setting, is_public=setting != "tls_key"
+    )
 
 
 def _pem_blocks(data: bytes) -> list[tuple[str, str]]:

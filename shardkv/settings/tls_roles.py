@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from labrpc.grpc.tls import TlsMaterial
-from shardkv.settings import tls_contexts
+from shardkv.settings import tls_contexts, tls_keys
 
 
 class Roles(NamedTuple):
@@ -13,6 +13,8 @@ class Roles(NamedTuple):
     client: bool = False
     hosts: tuple[str, ...] = ()
     """The hosts at which clients reach the server."""
+    grpc: bool = True
+    """Whether gRPC's TLS library uses the certificate."""
 
     def regression(self, before: TlsMaterial, after: TlsMaterial) -> str:
         """Return why `after` fails in a role in which `before` works, or "" if there is none.
@@ -40,4 +42,5 @@ class Roles(NamedTuple):
             problems.append(
                 tls_contexts.verification_problem(material, as_client=self.client, any_issuer=True)
             )
-        return problems
+        unusable = tls_keys.grpc_problem(material) if self.grpc else ""
+        return [unusable or problem for problem in problems]

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import shutil
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -24,7 +23,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles
-from tests.support.certs import Authority, tls
+from tests.support.certs import Authority, install, tls
 from tests.support.direct import offered
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, LoopFactory, echo, run, until
 
@@ -329,7 +328,7 @@ def test_rotated_certificates_are_used_without_a_restart(
     old = Authority(tmp_path / "old", "old")
     new = Authority(tmp_path / "new", "new")
     served, shown = (
-        put(old.sign(name, (name, *HERE)), tmp_path / f"in-use-{name}") for name in ("n1", "n2")
+        install(old.sign(name, (name, *HERE)), tmp_path / f"in-use-{name}") for name in ("n1", "n2")
     )
 
     async def scenario() -> None:
@@ -337,8 +336,8 @@ def test_rotated_certificates_are_used_without_a_restart(
             async with port(tls(served)) as peer:
                 assert await me.call(peer.address, "echo", b"old", timeout=SOON) == b"old"
 
-                put(new.sign("n1", ("n1", *HERE)), tmp_path / "in-use-n1")
-                put(new.sign("n2", ("n2", *HERE)), tmp_path / "in-use-n2")
+                install(new.sign("n1", ("n1", *HERE)), tmp_path / "in-use-n1")
+                install(new.sign("n2", ("n2", *HERE)), tmp_path / "in-use-n2")
 
                 assert await me.call(peer.address, "echo", b"on", timeout=SOON) == b"on"
                 newcomer = tls(new.sign("n3", ("n3",)))
@@ -359,7 +358,7 @@ def test_rejected_peer_connects_after_certificate_rotation(
 ) -> None:
     monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
-    shown = put(pki.expired, tmp_path / "in-use")
+    shown = install(pki.expired, tmp_path / "in-use")
 
     async def scenario() -> None:
         frames: list[bytes] = []
@@ -370,7 +369,7 @@ def test_rejected_peer_connects_after_certificate_rotation(
             await asyncio.sleep(0.1)
             assert not channel.connected
 
-            put(pki.node, tmp_path / "in-use")
+            install(pki.node, tmp_path / "in-use")
 
             async with asyncio.timeout(SOON):
                 while not frames:
@@ -388,13 +387,13 @@ def test_channel_recovers_from_a_half_rotated_certificate(
     monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0.0)
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)
     caplog.set_level(logging.WARNING)
-    shown = put(pki.expired, tmp_path / "in-use")
+    shown = install(pki.expired, tmp_path / "in-use")
 
     async def scenario() -> None:
         async with port(tls(pki.node)) as peer, port(tls(shown)) as me:
             channel = me.channel(peer.address)
             channel.send(b"with the old one")
-            put(pki.node._replace(key=pki.expired.key), tmp_path / "in-use")
+            install(pki.node._replace(key=pki.expired.key), tmp_path / "in-use")
             kept_out = f"cannot connect to {peer.address}: "
             await until(
                 lambda: any(
@@ -403,7 +402,7 @@ def test_channel_recovers_from_a_half_rotated_certificate(
                 )
             )
 
-            put(pki.node, tmp_path / "in-use")
+            install(pki.node, tmp_path / "in-use")
 
             await until(lambda: channel.connected)
 
@@ -417,14 +416,3 @@ async def until_answered(me: GrpcTransport, address: Address) -> bytes:
                 return await me.call(address, "echo", b"again", timeout=SOON)
             except RpcError:
                 await asyncio.sleep(0.01)
-
-
-def put(files: TlsFiles, directory: Path) -> TlsFiles:
-    """Copy certificates to where a process reads them."""
-    directory.mkdir(exist_ok=True)
-    there = TlsFiles(directory / "ca.crt", directory / "tls.crt", directory / "tls.key")
-    for source, target in zip(files, there, strict=True):
-        assert source is not None and target is not None
-        shutil.copy(source, Path(target).with_suffix(".new"))
-        Path(target).with_suffix(".new").replace(target)
-    return there

@@ -1,5 +1,6 @@
 """Generates a test CA and valid or deliberately invalid certificates with openssl."""
 
+import shutil
 import subprocess
 import time
 from collections.abc import Iterable
@@ -28,21 +29,34 @@ class Authority:
             "-addext", "keyUsage=critical,keyCertSign,cRLSign",
         )  # fmt: skip
 
-    def sign(self, name: str, names: Iterable[str], *, days: int = 30) -> TlsFiles:
+    def sign(
+        self,
+        name: str,
+        names: Iterable[str],
+        *,
+        days: int = 30,
+        usage: str = "serverAuth,clientAuth",
+        key_type: str = "",
+        extension: str = "",
+    ) -> TlsFiles:
         """Issue a key and a certificate for hosts, addresses (`IP:127.0.0.1`) or node names.
 
         Args:
             days: The validity period. If negative, the certificate has already expired.
+            usage: The extended key usage.
+            key_type: The arguments of `-newkey`, if the key is not to be a P-256 key.
+            extension: A further extension.
         """
         stem = self.directory / name
         key, request, certificate = (stem.with_suffix(s) for s in (".key", ".csr", ".crt"))
         extensions = stem.with_suffix(".ext")
         listed = ",".join(n if n.startswith("IP:") else f"DNS:{n}" for n in names)
         extensions.write_text(
-            f"subjectAltName={listed}\nextendedKeyUsage=serverAuth,clientAuth\n"
+            f"subjectAltName={listed}\nextendedKeyUsage={usage}\n{extension}\n"
             "basicConstraints=critical,CA:FALSE\n"
         )
-        _openssl("req", "-new", *_CURVE, "-keyout", key, "-out", request, "-subj", f"/CN={name}")
+        new_key = ("-newkey", *key_type.split(), "-nodes") if key_type else _CURVE
+        _openssl("req", "-new", *new_key, "-keyout", key, "-out", request, "-subj", f"/CN={name}")
         if days < 0:  # In OpenSSL 3.6, `x509 -days` rejects a negative number.
             end = time.time() + days * _DAY_SECONDS
             self._sign_between(stem, certificate, _date(end - _DAY_SECONDS), _date(end))
@@ -89,6 +103,16 @@ def tls(files: TlsFiles, *, ask: bool = True, admits: NameCheck | None = None) -
         lambda: files.server_context(ask=False),
         files.flaw,
     )
+
+
+def install(files: TlsFiles, directory: Path) -> TlsFiles:
+    """Copy certificates to where a process reads them."""
+    directory.mkdir(exist_ok=True)
+    there = TlsFiles(directory / "ca.crt", directory / "tls.crt", directory / "tls.key")
+    for source, target in zip(files, there, strict=True):
+        shutil.copy(str(source), directory / "new")
+        (directory / "new").replace(str(target))
+    return there
 
 
 def variables(files: TlsFiles) -> dict[str, str]:

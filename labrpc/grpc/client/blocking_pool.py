@@ -140,6 +140,17 @@ class BlockingPool:
         """Close the idle connections to a node that has failed, so that no thread waits on one."""
         self._nodes[address].idle.clear()
 
+    def retire_all(self, address: str) -> Callable[[], bool]:
+        """Retire an address's connections. Return a function that tells if any is still open."""
+        node = self._nodes.get(address)
+        if node is None:
+            return lambda: False
+        references = list(node.connections)
+        for reference in references:
+            if (connection := reference()) is not None:
+                node.retire(connection)
+        return lambda: any(reference in node.connections for reference in references)
+
     def check_peers(self) -> None:
         """Close the connections whose peers have turned out to be the wrong nodes."""
         for node in self._nodes.values():

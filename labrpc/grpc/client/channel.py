@@ -72,7 +72,7 @@ class PeerChannel:
         self._task: asyncio.Task[None] | None = None
         self._dial_task: asyncio.Task[Stream] | None = None
         self._stream: Stream | None = None  # set while the stream accepts frames
-        self._is_replacing = False  # whether the stream is being closed by `try_direct`
+        self._is_replacing = False  # whether the stream is being closed by `replace_stream`
         self._may_queue = not closed
         self.connected = False
         self.frames_sent = 0
@@ -113,16 +113,27 @@ class PeerChannel:
 
     def redial(self) -> None:
         """Restart a connection attempt in progress, because its gRPC connection was replaced."""
-        if self._dial_task is not None:
+        # An attempt that is itself replacing the connection gets the new one.
+        if self._dial_task is not None and self._dial_task is not asyncio.current_task():
             self._dial_task.cancel()
 
     def try_direct(self) -> None:
-        """Replace a stream that fell back to gRPC if it is time to retry a direct connection.
+        """Replace a stream that fell back to gRPC if it is time to retry a direct connection."""
+        if self._opener.should_retry_direct:
+            self.replace_stream()
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether the stream that `replace_stream` is closing is still open."""
+        return self._is_replacing
+
+    def replace_stream(self) -> None:
+        """Replace the open stream, if there is one.
 
         Frames are queued until the peer has read the old stream to its end and the new one is open,
         so none is lost or reordered.
         """
-        if self._stream is not None and self._opener.should_retry_direct:
+        if self._stream is not None:
             self._stream, self._is_replacing = None, True
             self._wakeup.set()
 
@@ -187,6 +198,8 @@ class PeerChannel:
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
+            if self.connected and attempt.cancelling():  # keep the frames of `replace_stream`
+                return await self._dial()
             raise StreamLost(Unreachable(f"reconnecting to {self._address}")) from None
         finally:
             self._dial_task = None

@@ -85,6 +85,11 @@ class CallStream:
         """Whether a stream is open or being opened."""
         return self._task is not None
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether any response is still awaited."""
+        return bool(self._pending or self._late)
+
     async def call(self, method: str, body: bytes, timeout: float) -> bytes:
         """See `labrpc.transport.Transport.call`."""
         if len(body) > BODY_BYTES_MAX or len(method.encode()) > METHOD_BYTES_MAX:

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 
+from google.protobuf.message import DecodeError
+
 from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
@@ -240,8 +242,12 @@ class Stream:
         raise await self._close_reason()
 
     def half_close(self) -> None:
-        """Half-close a stream that uses gRPC, which makes the peer close it."""
-        assert self._direct is None, "a stream that has a direct connection never needs replacing"
+        """End the stream after the messages that were sent, which makes the peer close it."""
+        if self._direct is not None:
+            self._direct.close()
+            return
+        if self._upgrading is not None:
+            self._upgrading.cancel()
         self._finishing = asyncio.ensure_future(self._call.done_writing())
 
     async def close_gracefully(self) -> None:
@@ -446,6 +452,19 @@ class StreamOpener:
             raise
         stream.has_heartbeats = peer_hello.heartbeats
         return stream, peer_hello
+
+    async def is_admitted(self) -> bool:
+        """Return whether the peer accepts a new stream. This does not affect the open ones."""
+        try:
+            stream, _ = await self.handshake(self.hello(), wait_for_ready=False)
+        except (StreamLost, DecodeError) as error:
+            log.debug("%s does not accept a new stream: %s", self.address, error)
+            return False
+        try:
+            await stream.close_gracefully()
+        finally:
+            stream.cancel()
+        return True
 
     def cancel_direct_retry(self) -> None:
         """Record that no retry is due until another direct connection has failed."""

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from labrpc.grpc.client.diagnosis import EXPIRED
 from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv.node.auth.peer_admission import KnownNodes, rejection_reason
-from shardkv.settings import tls_contexts
+from shardkv.settings import tls_contexts, tls_keys
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.tls import REVALIDATE_SECONDS, CertificateReloader, TlsFiles
 from shardkv.settings.tls_roles import Roles
@@ -48,7 +48,8 @@ def certificate_problems(
 ) -> CertificateProblems:
     """Validate a node's certificates as its peers and clients would."""
     as_server, as_client = [], []
-    if problem := tls_contexts.verification_problem(material, as_client=False):
+    unusable = tls_keys.grpc_problem(material)
+    if problem := unusable or tls_contexts.verification_problem(material, as_client=False):
         as_server.append(
             f"peers and clients will reject this node: {problem}; install a valid certificate "
             "from the CA in tls_ca as tls_cert"
@@ -64,7 +65,7 @@ def certificate_problems(
         for setting, address in addresses
         if address != OFF and not any(tls_contexts.covers(name, host_of(address)) for name in named)
     ]
-    if uncovered:
+    if uncovered and (named or not as_server):  # The names of an unusable certificate are unknown.
         as_server.append(
             f"peers and clients cannot connect to {', '.join(uncovered)}: this node's "
             f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "

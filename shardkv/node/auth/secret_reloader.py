@@ -50,6 +50,7 @@ class SecretReloader:
         self._rejecting_peers, self._on_change = rejecting_peers, on_change
         # The last usable contents of the two files.
         self._main, self._second = read(), read_accepted()
+        self._seen = {self._main, self._second}  # for recognizing truncated copies
         self._file_problems: tuple[str, ...] = ()
         self._previous, self._overlap_ends = b"", 0.0
         self._lock = asyncio.Lock()
@@ -80,6 +81,7 @@ class SecretReloader:
                 await asyncio.sleep(SETTLE_SECONDS)
                 if self._read_files() == found:
                     self._main, self._second, self._file_problems = found
+                    self._seen |= {self._main, self._second}
             if asyncio.get_running_loop().time() >= self._overlap_ends:
                 self._previous = b""
             self._use(self.current)
@@ -116,11 +118,10 @@ class SecretReloader:
 
     def _if_complete(self, secret: bytes, file: str) -> bytes:
         """Return `secret`, or raise `ConfigError` if an interrupted write seems to have left it."""
-        known = (self.current, self._main, self._second)
-        if not secret or secret in known:
+        if not secret or secret in self._seen:
             return secret
         start = plain_node_secret(secret).rstrip(b"\0")
-        wholes = [plain_node_secret(one) for one in known]
+        wholes = [plain_node_secret(one) for one in self._seen]
         if not start or any(whole != start and whole.startswith(start) for whole in wholes):
             raise ConfigError(f"{file} is truncated")
         return secret
