@@ -199,7 +199,13 @@ PLAIN_COLUMNS: Final = 160
 WRAPPED: Final = ("last seen", "client", "leads", "applied (lag)", "shards")
 """Columns whose cells may wrap on a narrow terminal."""
 STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "red"}
-NOTED_KINDS: Final = (Kind.LINK_BROKEN, Kind.UNDER_REPLICATED, Kind.RESTORING, Kind.UNCONFIRMED)
+NOTED_KINDS: Final = (
+    Kind.LINK_BROKEN,
+    Kind.UNDER_REPLICATED,
+    Kind.CANNOT_RESTART,
+    Kind.RESTORING,
+    Kind.UNCONFIRMED,
+)
 """The findings that are listed among the warnings, whatever their severity."""
 NODE_LABELS: Final = {
     Kind.DISK_FULL: "disk full",

@@ -246,7 +246,10 @@ def _rehearsal(node: str, observed: Observation) -> Iterator[Finding]:
     for to, port, reason in check.rehearsal.failed_connections:
         if is_local or ((target := seen.get(to)) is not None and target.state == "running"):
             text = f"{node} cannot open a new connection to the {port} port of {to}: {reason}"
-            yield Finding(Kind.CANNOT_RESTART, severity(ERROR, node, to), text, node)
+            # An overloaded node may only have been too slow, which is a reason to wait.
+            ends = [observed.progress.get(one, NodeProgress()) for one in (node, to)]
+            usual = PENDING if any(one.is_shedding for one in ends) else ERROR
+            yield Finding(Kind.CANNOT_RESTART, severity(usual, node, to), text, node)
     if check.rehearsal.is_restoring:
         text = f"{node} is still giving the restored groups their replicas"
         yield Finding(Kind.RESTORING, severity(PENDING), text, node)

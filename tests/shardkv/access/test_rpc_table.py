@@ -52,6 +52,8 @@ admin.news           OPERATE  UNREGISTERED
 admin.past           USER     UNREGISTERED
 admin.probe          USER     DEFERRED
 admin.progress       USER     DEFERRED
+admin.self_check     USER     ANSWERED
+admin.self_check_details OPERATE ANSWERED
 admin.sent_bytes     OPERATE  UNREGISTERED
 admin.share_events   OPERATE  UNREGISTERED
 admin.silent         OPERATE  DEFERRED
