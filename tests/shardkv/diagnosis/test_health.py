@@ -26,6 +26,7 @@ from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.protocol.admin import SUPERSEDED, HealthReport, ShardStatus
 from shardkv.protocol.backup import NodeSettings
 from shardkv.protocol.monitoring import DiskSpeed, NodeProgress
+from shardkv.protocol.self_check import FailedConnection, Rehearsal, SelfCheck
 from tests.support.node_reports import UUID, members, node, replica
 
 STALLED = NodeProgress(waiting_ms=((1, 11_000),))
@@ -187,3 +188,43 @@ def test_a_write_quorum_above_the_number_of_voters_gets_a_warning(quorum, count)
     settings = {"": NodeSettings((("write_quorum", (quorum,)),))}
 
     assert len(write_quorum_mismatches(cluster(), settings)) == count
+
+
+@pytest.mark.parametrize(
+    ("to", "progress", "severities"),
+    [
+        ("n1", {}, [ERROR]),
+        ("n1", {"n1": NodeProgress(is_shedding=1)}, [PENDING]),
+        ("n4", {}, [WARNING]),
+        ("n5", {}, []),
+    ],
+    ids=["the leader", "an overloaded node", "a node without replicas", "a node that is gone"],
+)
+def test_the_severity_of_a_failed_connection_depends_on_its_target(to, progress, severities):
+    rehearsal = Rehearsal(failed_connections=(FailedConnection(to, "client", "refused"),))
+
+    findings = found(cluster(), progress=progress, self_checks={"n2": SelfCheck(rehearsal)})
+
+    assert [one[1] for one in findings if one[0] is Kind.CANNOT_RESTART] == severities
+
+
+def test_an_unfinished_rehearsal_is_a_reason_to_wait():
+    findings = found(cluster(), self_checks={"n2": SelfCheck(is_current=0)})
+
+    assert findings == [(Kind.UNCONFIRMED, PENDING, "n2", None)]
+
+
+def test_status_shows_credentials_and_merges_the_warnings_of_nodes():
+    checks = {
+        "n1": SelfCheck(warnings=("beware",), certificate_expiry=86_400, accepts_two_secrets=1),
+        "n2": SelfCheck(warnings=("beware",)),
+    }
+    view = StatusView(Observation(cluster(), self_checks=checks), [], at=datetime.now(UTC))
+    output = io.StringIO()
+    Console(file=output, width=160).print(view.render())
+
+    assert view.warnings == ["n1, n2: beware"]
+    assert "n1 1970-01-02 00:00:00Z yes n2 no" in " ".join(output.getvalue().split())
+    nodes = view.as_json()["nodes"]
+    assert [one["accepts_two_secrets"] for one in nodes] == [True, False, None, None]
+    assert nodes[0]["certificate_expires"] == "1970-01-02T00:00:00Z"
