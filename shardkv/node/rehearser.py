@@ -22,8 +22,9 @@ from shardkv.protocol.self_check import Rehearsal, SelfCheckRequest
 
 log = logging.getLogger("shardkv.rehearsal")
 
-SECONDS_PER_NODE: Final = 30.0
-"""The mean interval grows with the cluster, so that a node's rate of connections is constant."""
+SECONDS_PER_NODE: Final = 60.0
+INTERVAL_SECONDS_MAX: Final = 900.0
+"""The mean interval grows with the cluster, because each other node costs two TLS handshakes."""
 RETRY_SECONDS: Final = 4.0
 """The interval after a failure, so that its finding clears soon after the repair."""
 PAUSE_SECONDS: Final = 0.5
@@ -89,7 +90,8 @@ class Rehearser:
     def _interval(self) -> float:
         if self.latest != _SUCCESS:
             return RETRY_SECONDS
-        return SECONDS_PER_NODE * max(self._cluster_size(), 1) * self._rng.uniform(0.8, 1.2)
+        mean = min(SECONDS_PER_NODE * max(self._cluster_size(), 1), INTERVAL_SECONDS_MAX)
+        return mean * self._rng.uniform(0.8, 1.2)
 
     async def _run_once(self, nodes: Collection[str] | None) -> None:
         began_at = asyncio.get_running_loop().time()
