@@ -203,16 +203,18 @@ class NodeAuth:
             for transport in self._transports:
                 transport.reauthenticate()
 
-    async def _rejecting_peers(self, secret: bytes) -> list[str]:
-        """Return the nodes that reject a new connection with `secret`."""
+    async def _rejecting_peers(self, secret: bytes) -> list[str] | None:
+        """Return the nodes that reject a new connection with `secret`; see `SecretReloader`."""
         credentials = Credentials(self.tls.peers if self.tls is not None else None, secret)
         transport = credentials.transport(self._cluster, self._config.node)
 
-        async def rejects(address: str) -> bool:
+        async def rejects(address: str) -> bool | None:
             try:
                 await transport.call(Address(address), PING, b"", timeout=PROBE_SECONDS)
-            except RpcError as error:  # A node that is down must not block a rotation.
-                return isinstance(error, Refused) and error.code == "PERMISSION_DENIED"
+            except Refused as refusal:  # An admitted caller learns that `PING` has no handler.
+                return {"PERMISSION_DENIED": True, "UNIMPLEMENTED": False}.get(refusal.code)
+            except RpcError:  # One node that is down must not block a rotation.
+                return None
             return False
 
         peers = self.known_nodes.peers()
@@ -220,6 +222,8 @@ class NodeAuth:
             results = await asyncio.gather(*map(rejects, peers.values()))
         finally:
             await transport.close()
+        if set(results) == {None}:
+            return None
         return [node for node, is_rejected in zip(peers, results, strict=True) if is_rejected]
 
     def make_transports(

@@ -59,8 +59,9 @@ def rotation() -> Steps:
     steps: Steps = {}
     found = blocks("security.md", "Rotating the node secret")
     for phase, commands in zip(("accept", "swap", "revoke"), found, strict=True):
-        steps |= {f"{phase} {number}": command for number, command in enumerate(commands)}
-        steps |= {f"{phase}: {name}": command for name, command in restart().items()}
+        *edits, check = commands
+        steps |= {f"{phase} {number}": command for number, command in enumerate(edits)}
+        steps[f"{phase}: check"] = check
     return steps
 
 
@@ -166,13 +167,19 @@ NO_BACKUP = Fault(
 CORDONED = Fault(
     "n3 is cordoned", "cordoned", ["shardkv ctl cordon n3"], ["shardkv ctl uncordon n3"]
 )
-# These two cut only the link between n1 and n3, one phase later. Either node may be reported.
-MISSED_ACCEPT = Fault("n3 lacks the new secret", "n1|n3", ["rm data/n3/*.accepted"], reboot("n3"))
+# The repairs of a rotation need no restart.
+WRONG_SECRET = wrong_secret("n1")._replace(repair=["mv original data/n1/node.secret"])
+MISSED_BOTH = Fault(
+    "n3 lacks the new secret",
+    "n3",
+    ["rm data/n3/*.accepted && cp old.secret data/n3/node.secret"],
+    ["cp data/n1/node.secret* data/n3"],
+)
 MISSED_SWAP = Fault(
     "n3 keeps the old secret",
     "n1|n3",
     ["cp new.secret data/n3/node.secret.accepted && cp old.secret data/n3/node.secret"],
-    ["cp data/n1/node.secret data/n3", *reboot("n3")],
+    ["cp data/n1/node.secret data/n3"],
 )
 
 
@@ -208,10 +215,9 @@ CASES = (
     Case(upgrade, wrong_secret("n1"), "start n1", "check n1", gate=True),
     Case(upgrade, then_stays_old("n2", wrong_secret("n2")), "start n2", "check n2"),
     Case(upgrade, old_version("n3"), "start n3", "versions"),
-    Case(rotation, wrong_secret("n1"), "accept: start n1", "accept: check n1", gate=True),
-    Case(rotation, MISSED_ACCEPT, "accept: start n3", "swap: check n1"),
-    Case(rotation, wrong_secret("n1", "node.secret.accepted"), "swap: start n1", "swap: check n1"),
-    Case(rotation, MISSED_SWAP, "swap: start n3", "revoke: check n1"),
+    Case(rotation, WRONG_SECRET, "accept: check", "accept: check", gate=True),
+    Case(rotation, MISSED_BOTH, "swap: check", "swap: check"),
+    Case(rotation, MISSED_SWAP, "swap: check", "revoke: check"),
     Case(replacement, does_not_start("n4"), "start", "replace"),
     Case(replacement, wrong_secret("n4"), "start", "replace"),
     Case(replacement, blocked("n4"), "start", "replace", gate=True),

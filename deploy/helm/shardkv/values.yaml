@@ -35,7 +35,7 @@ tls:
   enabled: true
   # Name of a Secret with tls.crt, tls.key and ca.crt, as created by cert-manager. The certificate
   # must be valid for *.RELEASE-shardkv-nodes.NAMESPACE.svc, RELEASE-shardkv.NAMESPACE.svc and
-  # localhost.
+  # localhost, and allow both server and client authentication.
   secretName: shardkv-tls
   clientAuth: true
 

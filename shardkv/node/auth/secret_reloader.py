@@ -4,8 +4,8 @@ These rules keep a mistake in the files from disconnecting a running node:
 
 - Files that startup would reject, or that look partly written, never replace a working secret. A
   node that has a secret never runs without one.
-- A node accepts a new secret as soon as it has loaded it. It *presents* the secret only once no
-  running peer would reject it while accepting the previous one.
+- A node accepts a new secret as soon as it has loaded it. It *presents* the secret only once a
+  peer responds, and none rejects it while accepting the previous one.
 - After that switch, the previous secret is accepted for at least `OVERLAP_SECONDS`, in which the
   peers switch too. From then on, only the secrets in the files are accepted.
 """
@@ -32,7 +32,8 @@ class SecretReloader:
     Args:
         read: Returns the secret in the main file, or b"" if there is none. It raises `ConfigError`.
         read_accepted: The same for the `.accepted` file.
-        rejecting_peers: Returns the names of the running nodes that reject a secret.
+        rejecting_peers: Returns the names of the running nodes that reject a secret, or None if
+            there are peers but none responds.
         on_change: Called after `current` or `accepted` has changed.
 
     Raises:
@@ -43,7 +44,7 @@ class SecretReloader:
         self,
         read: Callable[[], bytes],
         read_accepted: Callable[[], bytes],
-        rejecting_peers: Callable[[bytes], Awaitable[Collection[str]]],
+        rejecting_peers: Callable[[bytes], Awaitable[Collection[str] | None]],
         on_change: Callable[[], None],
     ) -> None:
         self._read, self._read_accepted = read, read_accepted
@@ -121,16 +122,20 @@ class SecretReloader:
         if not secret or secret in self._seen:
             return secret
         start = plain_node_secret(secret).rstrip(b"\0")
-        wholes = [plain_node_secret(one) for one in self._seen]
+        # Only first lines count, so that removing a stray second line is not taken for damage.
+        wholes = [plain_node_secret(one).partition(b"\n")[0].rstrip() for one in self._seen]
         if not start or any(whole != start and whole.startswith(start) for whole in wholes):
             raise ConfigError(f"{file} is truncated")
         return secret
 
     async def _try_switch(self) -> str:
         """Start presenting the main file's secret, or return why that would disconnect peers."""
-        lost = set(await self._rejecting_peers(self._main)) if self.current else set()
+        rejecting = await self._rejecting_peers(self._main) if self.current else ()
+        if rejecting is None:
+            return "the previous node secret stays in use until a peer can confirm the new one"
+        lost = set(rejecting)
         if lost:
-            lost -= set(await self._rejecting_peers(self.current))
+            lost -= set(await self._rejecting_peers(self.current) or ())
         if lost:
             return (
                 f"the new node secret is rejected by {', '.join(sorted(lost))}, so the previous "

@@ -247,6 +247,7 @@ spec:
             defaultMode: 288
         {{- end }}
         {{- with include "shardkv.auth" . }}
+        # Nodes reload node-secret and node-secret.accepted, so use neither `items` nor `subPath`.
         - name: auth
           secret:
             secretName: {{ . }}

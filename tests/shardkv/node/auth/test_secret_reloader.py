@@ -20,6 +20,7 @@ class Node:
         self.main, self.second = directory / "node.secret", directory / "node.secret.accepted"
         self.main.write_bytes(OLD)
         self.peer_accepts = {OLD, NEW}
+        self.is_peer_down = False
         self.states: list[tuple[bytes, ...]] = []
         self.secrets = SecretReloader(
             partial(node_secret.read, directory),
@@ -28,7 +29,9 @@ class Node:
             lambda: self.states.append((self.secrets.current, *self.secrets.accepted)),
         )
 
-    async def _rejecting(self, secret: bytes) -> list[str]:
+    async def _rejecting(self, secret: bytes) -> list[str] | None:
+        if self.is_peer_down:
+            return None
         return [] if secret in self.peer_accepts else ["n2"]
 
 
@@ -87,9 +90,21 @@ async def test_a_secret_is_not_presented_while_that_would_lose_a_peer(
     assert node.secrets.current == OLD
     assert "rejected by n2" in node.secrets.problems[0]
 
-    node.peer_accepts = later
+    node.is_peer_down = True
+    await node.secrets.reload()
+    assert node.secrets.current == OLD
+
+    node.peer_accepts, node.is_peer_down = later, False
     await node.secrets.reload()
     assert (node.secrets.current, node.secrets.problems) == (NEW, ())
+
+
+@in_virtual_time
+async def test_a_stray_line_can_be_removed(node: Node) -> None:
+    for contents in (NEW + b"\n" + OLD, NEW):
+        node.second.write_bytes(contents)
+        await node.secrets.reload()
+    assert node.secrets.accepted == {NEW}
 
 
 def test_a_pipe_is_read_only_once(tmp_path: Path) -> None:
