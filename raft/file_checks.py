@@ -15,6 +15,13 @@ from typing import Final
 
 _ABSENT: Final = (FileNotFoundError, NotADirectoryError)
 
+Fingerprint = tuple[int, int, int]
+
+
+def fingerprint(status: os.stat_result) -> Fingerprint:
+    """Return a value that changes when a file is written or replaced, but not when it is linked."""
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
 
 def exists(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` exists. A dangling symbolic link does not."""

@@ -450,6 +450,7 @@ class DiskFull(ShardKVError):
                 "of its voters (below free_percent_min): nothing was written; free some "
                 "space, delete keys or add nodes (`shardkv ctl plan` says how many are needed)"
             )
+        text += ". Too few free inodes or damaged data files have the same effect"
         super().__init__(text)
         self.shard, self.group = shard, group
 

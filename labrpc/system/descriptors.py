@@ -8,6 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+if sys.platform != "win32":
+    import fcntl
+
 _OWN_DESCRIPTORS: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
 
@@ -48,6 +51,23 @@ def descriptors_of(file: Path) -> list[int]:
             if os.path.samestat(os.fstat(descriptor), wanted):
                 found.append(descriptor)
     return found
+
+
+def writer_of(file: Path) -> int | None:
+    """Return a write-only descriptor with which this process has a file open, or None.
+
+    None is also returned if the system does not list descriptors. Other failures raise `OSError`.
+    """
+    if sys.platform != "win32" and os.access(_OWN_DESCRIPTORS, os.R_OK):
+        wanted = file.stat()
+        for descriptor in open_descriptors():
+            with suppress(OSError):  # Another thread has closed it.
+                if (
+                    os.path.samestat(os.fstat(descriptor), wanted)
+                    and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY
+                ):
+                    return descriptor
+    return None
 
 
 def process_listed_by(directory: Path) -> int | None:

@@ -109,6 +109,18 @@ class ValueDamaged(Exception):
     """A value's file is missing or corrupt."""
 
 
+def read_content(file: Path, reference: Reference) -> bytes:
+    """Return the part of a file that a reference points to, or raise `ValueDamaged`."""
+    _, begin, length, checksum, _ = reference
+    try:
+        content = _read(file, begin, length)
+    except OSError as error:
+        raise ValueDamaged(f"{file}: {error.strerror}") from error
+    if len(content) != length or crc32(content) != checksum:
+        raise ValueDamaged(f"{file}: wrong length or checksum")
+    return content
+
+
 class ValueFile(NamedTuple):
     """A file written by the log database."""
 
@@ -183,12 +195,13 @@ class LargeValues:
             number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
             size = _NUMBER.unpack_from(record)[0]
             self._track(record[_NUMBER.size :], number, size)
-        self._has_directory = file_checks.is_dir(self._directory)
-        self.used = self._has_directory
+        self.used = file_checks.is_dir(self._directory)
         """Whether LevelDB may contain references."""
         self._dead: list[int] = []  # files whose rows were overwritten or deleted
         self.dead_bytes = 0
         """The total size of the values in obsolete files."""
+        self.needed: dict[int, file_checks.Fingerprint] = {}
+        """The files that a restart may need: live ones, and obsolete ones until `mark_durable`."""
         self._next = 1 + self._scan_files({number for number, _ in self.files_by_key.values()})
         self._unsynced: list[tuple[int, ValueFile]] = []  # files waiting to be synced
         self._is_directory_dirty = False  # whether the directory needs an fsync
@@ -213,13 +226,13 @@ class LargeValues:
             The number of bytes added to the batch.
         """
         self.discard(key, delete)
-        if not self._has_directory:
+        if not file_checks.is_dir(self._directory):
             self._directory.mkdir(mode=0o700)
             sync_directory(self._directory.parent)
-            self._has_directory = self.used = True
+            self.used = True
         number = self._next
         self._next += 1
-        file = self._file_path(number)
+        file = self.file_path(number)
         begin = None
         if self._source is not None and len(value) > HEAD_BYTES:
             begin = self._source.link(value, file)
@@ -235,6 +248,7 @@ class LargeValues:
         put(key, reference)
         put(INDEX_PREFIX + _NUMBER.pack(number), record)
         self._track(key, number, len(value))
+        self.needed[number] = file_checks.fingerprint(file.stat())
         return len(reference) + len(record) + len(INDEX_PREFIX)
 
     def discard(self, key: bytes, delete: Delete) -> None:
@@ -282,6 +296,8 @@ class LargeValues:
     def mark_durable(self) -> None:
         """Record that all overwrites and deletes so far are durable."""
         if self._dead:
+            for number in self._dead:
+                self.needed.pop(number, None)
             self._deletable.extend(self._dead)
             self._dead.clear()
             self.dead_bytes = 0
@@ -296,14 +312,9 @@ class LargeValues:
         """
         if not value.startswith(REFERENCE_PREFIX):
             return value
-        number, begin, length, checksum, head = decode_reference(value)
-        file = self._file_path(number)
-        try:
-            content = _read(file, begin, length)
-        except OSError as error:
-            raise ValueDamaged(f"{file}: {error.strerror}") from error
-        if len(content) != length or crc32(content) != checksum:
-            raise ValueDamaged(f"{file}: wrong length or checksum")
+        reference = decode_reference(value)
+        file, head = self.file_path(reference.file), reference.head
+        content = read_content(file, reference)
         if self._sink is not None:  # entries read from the log at startup will be applied again
             self._sink.add(_describe_file(file, content))
         return head + content if head else content
@@ -370,6 +381,16 @@ class LargeValues:
         while self._unsynced:  # left over from a failed write
             os.close(self._unsynced.pop()[0])
 
+    # Methods for any thread
+
+    def file_path(self, number: int) -> Path:
+        return self._directory / f"{number:016x}"
+
+    def files_on_disk(self) -> set[int]:
+        """Return the numbers of the files that exist."""
+        files = self._directory.iterdir() if file_checks.is_dir(self._directory) else ()
+        return {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
+
     # Internals
 
     def _queue_removal(self, files: list[int]) -> None:
@@ -384,16 +405,13 @@ class LargeValues:
         while (files := self._removals.get()) is not None:
             for number in files:
                 with contextlib.suppress(OSError):  # the next startup retries
-                    self._file_path(number).unlink()
+                    self.file_path(number).unlink()
             self._removals_done += 1
 
     def _track(self, key: bytes, number: int, size: int) -> None:
         self.files_by_key[key] = number, size
         prefix = key[:SIZE_PREFIX_BYTES]
         self._sizes[prefix] = self._sizes.get(prefix, 0) + size
-
-    def _file_path(self, number: int) -> Path:
-        return self._directory / f"{number:016x}"
 
     def _write(self, file: Path, value: bytes) -> None:
         if len(self._unsynced) >= OPEN_MAX:
@@ -414,16 +432,17 @@ class LargeValues:
         Raises:
             DataUnusable: A referenced file is missing.
         """
-        files = self._directory.iterdir() if self._has_directory else ()
-        found = {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
+        found = self.files_on_disk()
         self._dead += sorted(found - needed)
         self.dead_bytes = len(self._dead)  # a lower bound
         if missing := needed - found:
             raise DataUnusable(
-                f"{self._file_path(min(missing))}: large-value file is missing, along with "
+                f"{self.file_path(min(missing))}: large-value file is missing, along with "
                 f"{len(missing) - 1} others. Restore the files if you have them. Otherwise: "
                 f"{REJOIN_ADVICE}"
             )
+        for number in needed:
+            self.needed[number] = file_checks.fingerprint(self.file_path(number).stat())
         return max(found, default=0)
 
 

@@ -33,6 +33,7 @@ Performance:
 import asyncio
 import contextlib
 import os
+import re
 import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
@@ -52,7 +53,9 @@ from raft.disk.large_values import (
     REFERENCE_PREFIX,
     LargeValues,
     RecentValueFiles,
+    Reference,
     ValueDamaged,
+    decode_reference,
 )
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_files import (
@@ -60,6 +63,7 @@ from raft.disk.leveldb_files import (
     LOCK_FILE,
     allow_info_log_rotation,
     is_database_file,
+    lock_directory,
     lock_file,
     rotate_info_log,
     set_wal_aside,
@@ -95,7 +99,7 @@ from raft.histogram import Histogram
 from raft.ports import LazyWrite, Write
 
 if TYPE_CHECKING:
-    from raft.disk.leveldb_binding import RawIterator
+    from raft.disk.leveldb_binding import DB, RawIterator
 
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
@@ -129,8 +133,26 @@ QUIET_ROWS: Final = 1000
 """If at most this many rows were written in `QUIET_SECONDS`, the compactions that `DB.get` triggers
 are worth their cost. At that rate, new rows fill a table only every 15 minutes.
 """
+DIRECTORY_POLL_SECONDS: Final = 0.1
+_TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 _YIELD_ROWS: Final = 256
 """The writer thread yields to the event loop after this many rows."""
+
+
+def _open_database(path: Path, options: LevelDBOptions, create: bool) -> "DB":
+    return binding().open_database(
+        os.fspath(path),
+        create_if_missing=create,
+        error_if_exists=create,
+        paranoid_checks=True,
+        write_buffer_size=options.write_buffer_bytes,
+        max_open_files=options.open_files_max,
+        lru_cache_size=options.cache_bytes,
+        block_size=options.block_bytes,
+        max_file_size=options.file_bytes,
+        compression=options.compression,
+        bloom_filter_bits=options.bloom_filter_bits,
+    )
 
 
 class LevelDB:
@@ -148,7 +170,7 @@ class LevelDB:
         self,
         path: Path,
         options: LevelDBOptions,
-        lock_fd: int,
+        locks: list[int],
         on_failure: OnFailure,
         create: bool,
         source: RecentValueFiles | None = None,
@@ -156,22 +178,15 @@ class LevelDB:
     ) -> None:
         """Use `open` or `create`, which check the directory and lock it first."""
         self.path = path
-        self._lock_fd = lock_fd
+        self._lock_fd, self.directory_fd = locks
         self._on_failure = on_failure
         self._failed: BaseException | None = None
-        self._db = binding().open_database(
-            os.fspath(path),
-            create_if_missing=create,
-            error_if_exists=create,
-            paranoid_checks=True,
-            write_buffer_size=options.write_buffer_bytes,
-            max_open_files=options.open_files_max,
-            lru_cache_size=options.cache_bytes,
-            block_size=options.block_bytes,
-            max_file_size=options.file_bytes,
-            compression=options.compression,
-            bloom_filter_bits=options.bloom_filter_bits,
-        )
+        self.before_sync: Callable[[], None] | None = None
+        self.after_sync: Callable[[], asyncio.Future[None] | None] | None = None
+        """Returns a future that must be done before a written batch counts as durable, or None."""
+        self.can_create_files: Callable[[], bool] = lambda: True
+        """While this returns False, flushes wait and manual compactions are skipped."""
+        self._db = _open_database(path, options, create)
         try:
             sync_directory(path)  # LevelDB does not do this after renaming CURRENT
             allow_info_log_rotation(path / INFO_LOG)
@@ -194,12 +209,14 @@ class LevelDB:
         self._window_start = self._busy_at = perf_counter()  # see `_count_rows`
         self._window_rows = 0
         self._worker = Worker(f"leveldb-{path.name}")
-        self._preallocator = WalPreallocator(path)
+        self._preallocator = WalPreallocator(path, self._is_usable)
         self._buffer = WriteBuffer()
         self._priority_check_at = options.write_buffer_bytes / 2  # see `_check_priority`
         self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
-        self._reclaimer = Reclaimer(path, self._db, self._worker, self._submit_buffer, self._guard)
+        self._reclaimer = Reclaimer(
+            path, self._db, self._worker, self._submit_buffer, self._guard, self._is_usable
+        )
         self.space: Final = self._make_space(options)
         """Measures and frees the space of deleted rows."""
         self._queued_syncs: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
@@ -313,23 +330,25 @@ class LevelDB:
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
         binding()  # if it is missing, fail before locking or moving any file
-        lock_fd = lock_file(path / LOCK_FILE)
+        locks = [lock_file(path / LOCK_FILE)]
         source, sink = (None, written) if trust_log else (written, None)
         try:
+            locks.append(lock_directory(path))
             if not trust_log:
                 set_wal_aside(path)
-                opened = cls(path, options, lock_fd, on_failure, create, source, sink)
+                opened = cls(path, options, locks, on_failure, create, source, sink)
                 opened._large.remove_orphans()
                 return opened
             try:
-                return cls(path, options, lock_fd, on_failure, create, source, sink)
+                return cls(path, options, locks, on_failure, create, source, sink)
             except binding().CorruptionError as damage:
                 if create:
                     raise
                 with truncate_torn_tail(path, damage):
-                    return cls(path, options, lock_fd, on_failure, create, source, sink)
+                    return cls(path, options, locks, on_failure, create, source, sink)
         except (binding().Error, OSError) as error:
-            release_lock(lock_fd)
+            for lock in locks:
+                release_lock(lock)
             reason = open_files_hint(error) or (
                 "Check free space and write permissions. If files are damaged or missing: "
                 f"{REJOIN_ADVICE}"
@@ -338,13 +357,30 @@ class LevelDB:
                 f"{path}: LevelDB cannot open the database: {error_text(error)}. {reason}"
             ) from error
         except BaseException:
-            release_lock(lock_fd)
+            for lock in locks:
+                release_lock(lock)
             raise
 
     @property
     def has_large_values(self) -> bool:
         """Whether this database has ever stored a value in a separate file."""
         return self._large.used
+
+    # For the checks in `integrity/`, which may call these from any thread until `close`
+
+    @property
+    def large_values(self) -> LargeValues:
+        return self._large
+
+    def live_tables(self) -> dict[int, int]:
+        """Return the size of each table that the MANIFEST lists, by file number."""
+        listing = self._db.get_property(b"leveldb.sstables") or b""
+        return {int(table[1]): int(table[2]) for table in _TABLE_SIZE.finditer(listing)}
+
+    def reference(self, key: bytes) -> Reference | None:
+        """Return the reference that LevelDB stores for a key, if any."""
+        stored = self._db.get(key, None, verify_checksums=True)
+        return decode_reference(stored) if stored and stored.startswith(REFERENCE_PREFIX) else None
 
     # Reading
 
@@ -558,6 +594,14 @@ class LevelDB:
         All calls made during a flush share the next one. A flush runs on the writer thread, because
         it writes and syncs whole tables.
         """
+        while self._failed is None and not self.can_create_files():
+            await asyncio.sleep(DIRECTORY_POLL_SECONDS)
+            if self._reclaimer.is_closing:
+                raise StorageFailed(f"{self.path}: closed while it could not be flushed")
+        await self.flush_now()
+
+    async def flush_now(self) -> None:
+        """Like `flush`, but do not wait for `can_create_files`."""
         self._raise_if_failed()
         if self._flush is None:
             self._flush = self._begin_flush()
@@ -592,6 +636,7 @@ class LevelDB:
         self._preallocator.release()
         self._large.close()
         self._db.close()
+        release_lock(self.directory_fd)
         release_lock(self._lock_fd)
 
     # Synced writes: one batch at a time, on the writer thread
@@ -605,10 +650,12 @@ class LevelDB:
         self._scheduled = False
         if self._in_flight or not self._queued_syncs:
             return
+        if self.before_sync is not None:
+            self.before_sync()
         self._in_flight, self._queued_syncs = self._queued_syncs, []
         batches = [batch for batch, _ in self._in_flight]
         self._worker.submit(
-            lambda: self._guard(lambda: self._write_synced(batches)), self._on_synced
+            lambda: self._guard(lambda: self._write_synced(batches)), self._confirm_sync
         )
 
     def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
@@ -640,6 +687,16 @@ class LevelDB:
         combined.write()
         large.mark_durable()
         self.syncs.observe(perf_counter() - started)
+
+    def _confirm_sync(self, error: BaseException | None) -> None:
+        check = self.after_sync() if error is None and self.after_sync is not None else None
+        if check is None:
+            self._on_synced(error)
+        else:
+            check.add_done_callback(self._on_sync_checked)
+
+    def _on_sync_checked(self, _: "asyncio.Future[None]") -> None:
+        self._on_synced(None if self._failed is None else to_storage_error(self.path, self._failed))
 
     def _on_synced(self, error: BaseException | None) -> None:
         done, self._in_flight = self._in_flight, []
@@ -723,7 +780,7 @@ class LevelDB:
     def _flush_obsolete_files(self, bytes_min: int) -> None:
         """Flush if at least `bytes_min` bytes of obsolete files are waiting for a flush."""
         can_flush = self._flush is None and self._failed is None and not self._db.closed
-        if can_flush and self._large.dead_bytes >= bytes_min:
+        if can_flush and self._large.dead_bytes >= bytes_min and self.can_create_files():
             self._flush = self._begin_flush()
 
     def _flush_on_timer(self) -> None:
@@ -780,6 +837,18 @@ class LevelDB:
             resolve_future(self._idle, None)
 
     # Failure handling
+
+    @property
+    def has_failed(self) -> bool:
+        return self._failed is not None
+
+    def abort(self, error: BaseException) -> None:
+        """Stop writing and call `on_failure`, as after a failed write."""
+        with contextlib.suppress(StorageFailed):
+            self._fail(error)
+
+    def _is_usable(self) -> bool:
+        return self.can_create_files()
 
     def _guard(self, work: Callable[[], None]) -> None:
         """Run `work` on a worker thread, and call `on_failure` on that thread if it fails."""

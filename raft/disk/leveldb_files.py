@@ -94,6 +94,21 @@ def lock_file(path: Path) -> int:
     return fd
 
 
+def lock_directory(path: Path) -> int:
+    """Lock a database's directory, which excludes others even if all lock files are deleted."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        holder = describe_lock_holder(fd)
+        os.close(fd)
+        raise DataInUse(f"{path}: in use by {holder}; stop that process first") from error
+    except OSError as error:  # Some network file systems lock only regular files.
+        log.debug("cannot lock %s: %s", path, error)
+    register_lock(fd)
+    return fd
+
+
 def set_wal_aside(path: Path) -> None:
     """Move a database's WAL files to a subdirectory, deleting those moved there last time."""
     aside = path / SET_ASIDE

@@ -47,6 +47,7 @@ class Reclaimer:
         writer: The database's writer thread.
         submit_buffer: Submits the write buffer to `writer`.
         guarded: Runs a job on a thread, and fails the database if the job fails.
+        can_create_files: Returns whether the database's directory is usable.
     """
 
     def __init__(
@@ -56,7 +57,9 @@ class Reclaimer:
         writer: Worker,
         submit_buffer: Callable[[], None],
         guarded: Callable[[Job], None],
+        can_create_files: Callable[[], bool],
     ) -> None:
+        self.can_create_files = can_create_files
         self._path = path
         self._db = db
         self._writer = writer
@@ -121,7 +124,7 @@ class Reclaimer:
         return self._worker
 
     def _compact_piece(self, lo: bytes, hi: bytes) -> None:
-        if not self.is_closing:
+        if not self.is_closing and self.can_create_files():
             self._db.compact_range(start=lo, stop=hi)
 
     def reclaim(self) -> None:
@@ -157,6 +160,8 @@ class Reclaimer:
         self._writer.submit(lambda: None, begin)  # runs after the submitted batches
 
     def _can_rewrite(self) -> bool:
+        if not self.can_create_files():
+            return False
         needed = min(RECLAIM_FREE_BYTES, self.size(b"", KEY_MAX) * 5 // 4)
         return not self.snapshots and shutil.disk_usage(self._path).free >= needed
 

@@ -81,6 +81,8 @@ class DatabaseSpace:
         self._size = parts.reclaimer.size
         self.written = 0
         """The approximate number of bytes passed to LevelDB since the database was opened."""
+        self.rewrites = 0
+        """Counts the starts and the ends of this object's own writes to the WAL."""
         self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
         """Called with the excess CPU time of each slow scan, and the ranges that it passed over."""
         self._stored = partial(
@@ -100,8 +102,13 @@ class DatabaseSpace:
         Raises:
             CompactionDeferred: The disk has too little free space.
         """
+        self._defer_if_damaged()
         needed = 2 * self._parts.buffered() + FLUSH_SPARE_BYTES  # once in the WAL, once in a table
         _defer_if_missing(await self._run(self._parts.writer, partial(self._missing_bytes, needed)))
+
+    def _defer_if_damaged(self) -> None:
+        if not self._parts.reclaimer.can_create_files():
+            raise CompactionDeferred(f"{self._parts.path} is missing, damaged or not writable")
 
     async def drain_buffer(self) -> None:
         """Pass the buffered writes to LevelDB, so that measurements include them."""
@@ -118,11 +125,16 @@ class DatabaseSpace:
         parts.close_reader()
         if parts.large.dead_bytes:
             await parts.flush()  # only this kind of flush releases large-value files
-        else:  # not on the writer thread, where it would delay the fsyncs of the Raft log
-            flush = partial(parts.db.compact_range, start=KEYSPACE_END, stop=KEYSPACE_END)
-            await self._in_background(flush)
+        else:
+            await self.flush_in_background()
         while parts.large.is_removing:  # noqa: ASYNC110 - the thread does not notify the loop
             await asyncio.sleep(UNLINK_POLL_SECONDS)
+
+    async def flush_in_background(self) -> None:
+        """Flush the memtable, but not on the writer thread, where that would delay the fsyncs."""
+        if self._parts.reclaimer.can_create_files():
+            flush = partial(self._parts.db.compact_range, start=KEYSPACE_END, stop=KEYSPACE_END)
+            await self._in_background(flush)
 
     async def discard_old_wal(self) -> None:
         """Delete the untrusted WAL files that were set aside at startup. Nothing reads them."""
@@ -132,7 +144,8 @@ class DatabaseSpace:
             for file in file_checks.entries(aside, ".log"):
                 file.unlink(missing_ok=True)
 
-        await self._run(self._parts.writer, discard)
+        if self._parts.reclaimer.can_create_files():
+            await self._run(self._parts.writer, discard)
 
     async def estimate(self) -> SpaceEstimate:
         """Estimate the dead space of every piece of the tables."""
@@ -176,6 +189,7 @@ class DatabaseSpace:
             CompactionDeferred: A snapshot is open, or the disk has too little free space.
         """
         parts, lo, hi = self._parts, piece.starts[0], piece.end
+        self._defer_if_damaged()
         if parts.reclaimer.snapshots:
             raise CompactionDeferred(
                 "a backup, snapshot transfer or replica check still reads the old data; retry "
@@ -223,7 +237,9 @@ class DatabaseSpace:
                 batch.delete(key)
             else:
                 batch.put(key, value)
+        self.rewrites += 1
         batch.write()
+        self.rewrites += 1
 
     def _tables(self) -> list[Table]:
         return dead_space.parse_tables(self._parts.db.get_property(b"leveldb.sstables") or b"")

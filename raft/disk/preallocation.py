@@ -23,10 +23,11 @@ import errno
 import fcntl
 import logging
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from labrpc.system.descriptors import descriptors_of
+from labrpc.system.descriptors import writer_of
 from raft import file_checks
 
 log = logging.getLogger("raft.disk.log_room")
@@ -41,14 +42,16 @@ the end of the zeros early and extends the file itself until more are written.
 
 def newest_wal(path: Path) -> Path | None:
     """Return the newest WAL file in a LevelDB directory, or None. Raises OSError."""
-    return max(file_checks.entries(path, ".log"), key=lambda file: int(file.stem), default=None)
+    files = [file for file in file_checks.entries(path, ".log") if file.stem.isdecimal()]
+    return max(files, key=lambda file: int(file.stem), default=None)
 
 
 class WalPreallocator:
     """Preallocates the WAL of a database whose writes are all synced."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_in_place: Callable[[], bool] = lambda: True) -> None:
         self._path = path
+        self._is_in_place = is_in_place  # If not, the path may lead to another store's WAL.
         self._left = 0  # approximate preallocated bytes remaining
         self._supported: bool | None = None  # whether preallocation is safe; None until checked
 
@@ -59,20 +62,25 @@ class WalPreallocator:
             size: The batch's approximate size in the WAL, in bytes.
         """
         self._left -= size
-        if self._left < 0 and self._supported is not False:
+        if self._left < 0 and self._supported is not False and self._is_in_place():
             self._left = PREALLOCATE_BYTES
-            self._preallocate()
+            try:
+                self._preallocate()
+            except (FileNotFoundError, PermissionError) as error:  # LevelDB's descriptor works.
+                log.info("cannot preallocate the WAL in %s: %s", self._path, error)
 
     def release(self) -> None:
         """Truncate the unused space after the last record, before the database is closed."""
+        if not self._is_in_place():
+            return
         try:
             newest = newest_wal(self._path) if self._supported else None
         except OSError as error:  # The database must still close. A crash leaves the zeros too.
             log.warning("cannot release the preallocated WAL space in %s: %s", self._path, error)
             return
         fd = _descriptor_of(newest) if newest is not None else None
-        if newest is not None and fd is not None:
-            os.truncate(newest, os.lseek(fd, 0, os.SEEK_CUR))
+        if fd is not None:
+            os.ftruncate(fd, os.lseek(fd, 0, os.SEEK_CUR))
 
     def _preallocate(self) -> None:
         newest = newest_wal(self._path)
@@ -84,7 +92,8 @@ class WalPreallocator:
             if not self._supported:
                 log.info("cannot preallocate %s; each fsync will wait for the journal", newest)
                 return
-        handle = os.open(newest, os.O_WRONLY | os.O_CLOEXEC)
+        # Only LevelDB's descriptor may be write-only, because that is how it is recognized.
+        handle = os.open(newest, os.O_RDWR | os.O_CLOEXEC)
         try:
             os.pwrite(handle, bytes(PREALLOCATE_BYTES), os.fstat(handle).st_size)
         except OSError as error:
@@ -96,5 +105,8 @@ class WalPreallocator:
 
 
 def _descriptor_of(file: Path) -> int | None:
-    """Return a descriptor with which this process has `file` open, or None."""
-    return next(iter(descriptors_of(file)), None)
+    """Return LevelDB's descriptor for `file`, or None if it cannot be found."""
+    try:
+        return writer_of(file)
+    except OSError:
+        return None

@@ -100,6 +100,15 @@ def register_lock(handle: int) -> None:
     _lock_fds.add(handle)
 
 
+def held_lock(path: Path) -> int | None:
+    """Return the registered descriptor of a lock file, or None if this process does not hold it."""
+    for handle in tuple(_lock_fds):
+        with contextlib.suppress(OSError):  # The file is absent, or another lock was just released.
+            if os.path.samestat(os.fstat(handle), path.stat()):
+                return handle
+    return None
+
+
 def release_lock(handle: int, *, unlock: bool = True) -> None:
     """Unlock and close a descriptor. This is a no-op in a forked child, which has closed it."""
     if handle in _lock_fds:

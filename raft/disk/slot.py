@@ -3,8 +3,10 @@
 import asyncio
 import os
 from pathlib import Path
+from threading import Lock
 
 from labrpc.system.durability import sync_data, sync_directory
+from raft.disk.integrity.damage import MODIFIED, Damage, check_access, restoring, unlinked_cause
 from raft.disk.process import (
     OnFailure,
     abort_process,
@@ -32,6 +34,38 @@ class FileSlot:
         self._on_failure = on_failure
         self._file: int | None = None
         self._failed: BaseException | None = None
+        self._record = b""  # what the open file starts with
+        self._inode = 0
+        self._lock = Lock()  # separates writes from inspections and repairs
+
+    def open(self) -> int:
+        """Open or create the file unless that has been done, and return its descriptor."""
+        if self._file is None:
+            self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            sync_directory(self.path.parent)
+            status = os.fstat(self._file)
+            self._inode, self._record = status.st_ino, os.pread(self._file, status.st_size, 0)
+        return self._file
+
+    def looks_intact(self) -> bool:
+        """Check only the status of the open file. This may raise `OSError`."""
+        length, found = len(self._record), self.path.stat()
+        return found.st_ino == self._inode and found.st_size >= length
+
+    def inspect(self) -> list[Damage]:
+        """Check that the open file is in place and holds the last record. This blocks."""
+        with self._lock:
+            if self._file is None or self._failed is not None:
+                return []
+            cause = unlinked_cause(self.path, os.fstat(self._file))
+            if cause or os.pread(self._file, len(self._record), 0) != self._record:
+                return [Damage(self.path, cause or MODIFIED, self._restore)]
+        return check_access(self.path, os.R_OK | os.W_OK)
+
+    def _restore(self) -> None:
+        with self._lock, restoring(self.path, self._record) as new:
+            os.dup2(new, self.open(), inheritable=False)
+            self._inode = os.fstat(new).st_ino
 
     def read(self) -> bytes:
         """Return the file's contents, or b"" if it does not exist.
@@ -67,13 +101,13 @@ class FileSlot:
         if self._failed is not None:
             raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
         try:
-            if self._file is None:
-                self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-                sync_directory(self.path.parent)
-            written = os.pwrite(self._file, record, 0)
+            with self._lock:
+                file = self.open()
+                written = os.pwrite(file, record, 0)
+                self._record = record
             if written != len(record):
                 raise OSError(f"only {written} of {len(record)} bytes were written")
-            sync_data(self._file)
+            sync_data(file)
         except BaseException as error:
             self._failed = error
             storage_error = to_storage_error(self.path, error)

@@ -65,6 +65,7 @@ from shardkv.datadir import (
 )
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
+from shardkv.datadir.storage_inspector import StorageInspector
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
 from shardkv.limits import SHARDS_DEFAULT
@@ -532,6 +533,7 @@ class NodeDatabases:
         try:
             await self.log_store.close()
         finally:
+            await self.monitor.close()
             self.promises.close()
             await self.data_disk.close()
             await self.log_disk.close()
@@ -614,11 +616,13 @@ async def open_databases(
         data_disk.on_large_value = log_store.mark_large_values
         await verify_all_rows(data_disk)
         await check_levels(log_store, data_disk)
+        with location_check.as_data_unusable(directory):
+            inspector = StorageInspector(directory / LOCK_FILE, log_disk, data_disk, promises.slots)
+            monitor = StorageMonitor(inspector)
     except BaseException:
         if data_disk is not None:
             await data_disk.close()
         await log_disk.close()
         promises.close()
         raise
-    monitor = StorageMonitor(log_disk, data_disk)
     return NodeDatabases(log_disk, data_disk, log_store, promises, monitor)

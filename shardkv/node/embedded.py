@@ -41,6 +41,7 @@ from shardkv.client.internals import internals_of
 from shardkv.datadir import in_place, node_directory, shard_count
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
+from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.store_path import check_shard_range, check_shards
 from shardkv.datadir.store_path import directory_of as directory_of
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
@@ -70,6 +71,7 @@ STARTUP_EXPIRY_SECONDS: Final = 1.0
 Any remaining keys are deleted soon afterward.
 """
 LEVEL_POLL_SECONDS: Final = 0.002
+COPY_OUT_ADVICE: Final = "copy the keys to a new store before you close this one"
 RESTORE_ADVICE: Final = (
     "The store is unusable: restore its whole directory from a copy, or open a new store."
 )
@@ -106,7 +108,8 @@ async def open_node(
 
     While the disk has no more free space than is needed to reopen the store, writes raise
     `DiskFull`; reads and deletes still work. A disk failure closes the store and is logged.
-    Operations in flight then have an unknown outcome, and later ones raise `Closed`.
+    Operations in flight then have an unknown outcome, and later ones raise `Closed`. If files
+    are deleted and cannot be restored, writes raise `DataUnusable`.
 
     Args:
         path: The store's directory, or None for a new in-memory store.
@@ -239,6 +242,7 @@ async def _open_locked(
                 on_failure=failures.on_failure,
             )
             closing.push_async_callback(databases.close)
+            databases.monitor.last_resort = COPY_OUT_ADVICE
             promotion.check_sole_member(directory, databases.log_store)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
@@ -250,6 +254,7 @@ async def _open_locked(
                 nshards,
                 has_disk_space,
                 is_shared=is_shared,
+                monitor=databases.monitor,
             )
             node = await _start_node(storage, timeout, failures, closing)
             assert failures.host is not None
@@ -275,6 +280,13 @@ class _Storage(NamedTuple):
     compaction: CompactionConfig = CompactionConfig()
     is_shared: bool = False
     """Whether clients may have outlived the previous node, and will retry their writes."""
+    monitor: StorageMonitor | None = None
+
+    def alarm(self) -> str:
+        """Return the damage for which writes are rejected, or "" if there is none."""
+        if self.monitor is None or self.monitor.is_durable():
+            return ""
+        return ". ".join(self.monitor.alarms)
 
 
 async def _start_node(
@@ -295,7 +307,9 @@ async def _start_node(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
-            has_disk_space=storage.has_disk_space, wall=lambda: time.time_ns() // 1_000_000
+            has_disk_space=storage.has_disk_space,
+            is_durable=always if storage.monitor is None else storage.monitor.is_durable,
+            wall=lambda: time.time_ns() // 1_000_000,
         ),
     )
     closing.push_async_callback(assembly.close)
@@ -312,7 +326,13 @@ async def _start_node(
     reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
     closing.callback(reads.close)
     clerk = failures.clerk = EmbeddedClerk(
-        transport, assembly.client, rng=rng, timeout=timeout, cluster=cluster, reads=reads
+        transport,
+        assembly.client,
+        rng=rng,
+        timeout=timeout,
+        cluster=cluster,
+        reads=reads,
+        storage_alarm=storage.alarm,
     )
     closing.push_async_callback(internals_of(clerk).stop)
     closing.push_async_callback(failures.wait_closed)

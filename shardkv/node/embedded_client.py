@@ -39,9 +39,12 @@ GETS_PER_YIELD: Final = 8
 class EmbeddedClerk(Clerk):
     """The asyncio client of an embedded store. The other arguments are `Clerk`'s."""
 
-    def __init__(self, *args: Any, reads: EmbeddedReads, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, reads: EmbeddedReads, storage_alarm: Callable[[], str], **kwargs: Any
+    ) -> None:
         super().__init__(*args, **kwargs)
         self._reads = reads
+        self._operations.storage_alarm = storage_alarm
 
     async def get_row(
         self,
@@ -114,22 +117,30 @@ class EmbeddedCalls(CallingThread):
     def _propose(self, link: LeaderLink, leader: Address, write: Pending) -> bool:
         """Propose a write and return True, unless the group's admission checks reject it."""
         server, data = self._reads.server, cast(bytes, write.to_wire())
+        if not server.is_durable():
+            return False
         command = cast(Mutation, decode(data))
         has_disk_space = server.has_disk_space()
         if server.proposal_filter.check(command, has_disk_space=has_disk_space) is not None:
             return False
         write.send_count, write.in_flight = 1, True
         proposed = server.rsm.submit_frame((data,), (command,))
-        proposed.add_done_callback(partial(_on_outcome, link, leader, write))
+        proposed.add_done_callback(partial(_on_outcome, server.is_durable, link, leader, write))
         self._reads.count((Proposal(data, command),))
         return True
 
 
 def _on_outcome(
-    link: LeaderLink, leader: Address, write: Pending, proposed: asyncio.Future[list[object]]
+    is_durable: Callable[[], bool],
+    link: LeaderLink,
+    leader: Address,
+    write: Pending,
+    proposed: asyncio.Future[list[object]],
 ) -> None:
     """Pass an outcome of `submit_frame` to the link. Only one of its errors is not definite."""
     (outcome,) = proposed.result()
+    if not is_durable():
+        outcome = OutcomeUnknown("the store's files are damaged")
     failure = FailureReason.UNKNOWN if isinstance(outcome, OutcomeUnknown) else FailureReason.BUSY
     reply = Reply(Status.ANSWERED, results=(outcome if isinstance(outcome, Answer) else failure,))
     write.in_flight = False

@@ -62,6 +62,7 @@ from shardkv.client.engine.replica_link import ReadPending, ReplicaLink
 from shardkv.client.engine.shared_state import SharedState, Tracer
 from shardkv.errors import (
     Closed,
+    DataUnusable,
     DiskFull,
     Forked,
     InvalidArgument,
@@ -162,6 +163,8 @@ class Operations:
         if shared is None:
             shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
         self.shared = shared
+        self.storage_alarm: Callable[[], str] = lambda: ""
+        """Returns the damage for which an embedded store rejects writes, if there is any."""
         self._cluster_view = shared.view
         self._budget = shared.budget
         self._tracer = shared.tracer
@@ -732,8 +735,12 @@ class Operations:
 
     def _on_disk_full(self, gid: GroupId, pending: Pending) -> None:
         """Fail a write after the leader's disk has been full for longer than a failover takes."""
+        alarm = self.storage_alarm()
         if pending.maybe_applied:
-            self._fail(pending, OutcomeUnknown(f"the disk of group {gid}'s leader is full"))
+            reason = alarm or f"the disk of group {gid}'s leader is full, or its files are damaged"
+            self._fail(pending, OutcomeUnknown(reason))
+        elif alarm:
+            self._fail(pending, DataUnusable(alarm))
         else:
             is_embedded = self._cluster_view.nodes is None  # Any other store has nodes.
             self._fail(pending, DiskFull(pending.shard, gid, is_embedded=is_embedded))

@@ -314,6 +314,7 @@ class GroupServer:
         self._routing = routing
         self.proposal_filter = ProposalFilter(machine, routing, replica)
         services = services or NodeServices()
+        self.is_durable = services.is_durable
         self._is_saturated = services.is_saturated
         self._uses_leases = replica.core.uses_leases
         self.key_expirer = KeyExpirer(replica, rsm, machine, services.now, services.wall)
@@ -408,8 +409,9 @@ class GroupServer:
             await self._serve_reads(frame, reads, results)
         if proposed is not None:
             outcomes = await proposed
-            for index, at in enumerate(writes):
-                results[at] = self._to_result(outcomes[index], proposals[index])
+            if self.is_durable():  # Otherwise the results stay unknown.
+                for index, at in enumerate(writes):
+                    results[at] = self._to_result(outcomes[index], proposals[index])
 
         # Finding the leader's address is expensive, and only a client that must retry needs it. In
         # the reply to a single read, it also tells a blocking client to use the followers.
@@ -428,6 +430,10 @@ class GroupServer:
         self, frame: Frame, writes: list[int], results: list[Result], is_full: bool
     ) -> tuple[list[int], list[Proposal]]:
         """Return the positions and proposals of the admitted writes; set the others' results."""
+        if not self.is_durable():
+            for at in writes:  # Wire format: released clients know no more specific reason.
+                results[at] = FailureReason.DISK_FULL
+            return [], []
         has_disk_space = self.has_disk_space()
         admitted: list[int] = []
         proposals: list[Proposal] = []

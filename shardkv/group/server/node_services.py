@@ -53,6 +53,8 @@ class NodeServices:
     metrics: RequestMetrics = field(default_factory=loop_metrics)
     has_disk_space: Callable[[], bool] = always
     """Returns whether the node has enough free disk space for client writes."""
+    is_durable: Callable[[], bool] = always
+    """Returns whether a restart would find the node's writes (`datadir/storage_monitor.py`)."""
     is_saturated: Callable[[], bool] = never
     """Returns whether the event loop has used nearly all the CPU time that it can get."""
     group_commit_min: int = CONCURRENCY_MIN

@@ -1,0 +1,103 @@
+"""The description of a damaged file, and the operations that checks and repairs share."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from labrpc.system.durability import sync_directory, sync_file
+from labrpc.system.files import describe_user
+from raft import file_checks
+
+MISSING: Final = "was deleted or renamed"
+REPLACED: Final = "was replaced"
+MODIFIED: Final = "was truncated or overwritten"
+REPLACE_NODE_ADVICE: Final = (
+    "leave the node running, take a backup, and replace the node: add a new one, and run "
+    "`shardkv ctl drain` for this one"
+)
+LOST_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {REPLACE_NODE_ADVICE}"
+TEMP_NAME: Final = ".shardkv-repair"
+
+
+class Damage(NamedTuple):
+    """Something that would make a restart fail or lose data."""
+
+    path: Path
+    cause: str
+    """The rest of a sentence whose subject is the path."""
+    repair: Callable[[], None] | None = None
+    """Undoes the damage, or raises `OSError`."""
+    needs_flush: bool = False
+    """Whether a flush of the database makes the file unnecessary."""
+    advice: str = LOST_ADVICE
+    """What to do if it is not repaired."""
+    blocks_writes: bool = True
+
+
+def stat_or_none(path: Path) -> os.stat_result | None:
+    """Return a file's status, or None if it is absent. Raise any other `OSError`."""
+    try:
+        return path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def unlinked_cause(path: Path, opened: os.stat_result) -> str:
+    """Return why `path` no longer names a file that is open, or "" if it does."""
+    found = stat_or_none(path)
+    if found is None:
+        return MISSING
+    return "" if os.path.samestat(found, opened) else REPLACED
+
+
+def check_access(path: Path, mode: int = os.R_OK) -> list[Damage]:
+    """Report a file that exists but that a new process could not open."""
+    if os.access(path, mode, effective_ids=True) or not file_checks.exists(path):
+        return []
+    if os.access(path, mode, effective_ids=True):  # It was created between the two calls.
+        return []
+    verb = "written" if os.access(path, os.R_OK, effective_ids=True) else "read"
+    advice = "Restore its owner, permissions and attributes"
+    cause = f"cannot be {verb} by {describe_user()}"
+    return [Damage(path, cause, advice=advice, blocks_writes=False)]
+
+
+def probe_directory(directory: Path) -> None:
+    """Create and delete a file in a directory, or raise `OSError`."""
+    (directory / TEMP_NAME).touch(mode=0o600)
+    (directory / TEMP_NAME).unlink(missing_ok=True)
+
+
+def set_aside(path: Path) -> None:
+    """Rename what is at `path`, if anything, because it may belong to another store."""
+    if file_checks.lexists(path):
+        names = (Path(f"{path}.replaced-{number}") for number in count(1))
+        path.rename(next(name for name in names if not file_checks.lexists(name)))
+
+
+@contextmanager
+def restoring(path: Path, content: bytes) -> Iterator[int]:
+    """Durably put a new file at `path`, and yield a descriptor that is positioned at its end."""
+    temp = path.with_name(TEMP_NAME)
+    descriptor = os.open(temp, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    try:
+        unwritten = memoryview(content)
+        while unwritten:
+            unwritten = unwritten[os.write(descriptor, unwritten) :]
+        sync_file(descriptor)
+        set_aside(path)
+        temp.rename(path)
+        sync_directory(path.parent)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+        temp.unlink(missing_ok=True)
+
+
+def restore(path: Path, content: bytes) -> None:
+    """Durably put a new file at `path`."""
+    with restoring(path, content):
+        pass

@@ -1,0 +1,108 @@
+"""Guards the directory of an open database, and combines the checks of its files."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from labrpc.system.durability import sync_directory
+from raft import file_checks
+from raft.disk import large_values
+from raft.disk.integrity.damage import (
+    MISSING,
+    REPLACED,
+    Damage,
+    check_access,
+    probe_directory,
+    set_aside,
+    unlinked_cause,
+)
+from raft.disk.integrity.locks import LockFile
+from raft.disk.integrity.manifest import Manifest
+from raft.disk.integrity.tables import Tables
+from raft.disk.integrity.value_files import ValueFiles
+from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_files import LOCK_FILE, SET_ASIDE, lock_directory
+from raft.disk.process import error_text, open_files_hint, release_lock
+from raft.errors import DataInUse
+
+DIRECTORY_ACCESS: Final = os.R_OK | os.W_OK | os.X_OK
+
+
+class DatabaseFiles:
+    """The files of `disk` except its WAL. `other` is the node's other database."""
+
+    def __init__(self, disk: LevelDB, other: LevelDB) -> None:
+        self.disk = disk
+        self.path = disk.path
+        self._opened = os.fstat(disk.directory_fd)
+        self._lock = LockFile(disk.path / LOCK_FILE)
+        self._tables = Tables(disk)
+        self._values = ValueFiles(disk, other)
+        self._is_incomplete = False  # whether tables are lost, which would fail a compaction
+        self.manifest = Manifest(disk.path)
+
+    def displacement(self) -> str:
+        """Return why the path no longer names the database's directory, or "" if it does."""
+        return unlinked_cause(self.path, self._opened)
+
+    def can_create_files(self) -> bool:
+        """Return whether a flush would find the directory, and could write to it."""
+        is_writable = os.access(self.path, DIRECTORY_ACCESS, effective_ids=True)
+        return is_writable and not self._is_incomplete and not self.displacement()
+
+    def is_taken_over(self) -> bool:
+        """Return whether the path names another directory that must not be moved aside."""
+        if self.displacement() != REPLACED or not file_checks.is_dir(self.path):
+            return False
+        try:
+            release_lock(lock_directory(self.path))
+        except DataInUse:
+            return True
+        return file_checks.is_symlink(self.path) or self.path.is_mount()
+
+    def inspect_directory(self) -> list[Damage]:
+        cause = self.displacement()
+        if cause == MISSING and os.fstat(self.disk.directory_fd).st_nlink:
+            return [Damage(self.path, "was moved", advice="Move it back")]
+        if cause:
+            return [Damage(self.path, cause, self._create_directory)]
+        denied = check_access(self.path, DIRECTORY_ACCESS)
+        return [damage._replace(blocks_writes=True) for damage in denied]  # No flush can run.
+
+    def inspect_files(self, thorough: bool) -> Iterator[Damage]:
+        yield from self._lock.inspect()
+        tables = list(self._tables.inspect(thorough))
+        self._is_incomplete = any(damage.blocks_writes for damage in tables)
+        yield from tables
+        yield from self.manifest.inspect(thorough)
+        denied = check_access(self.path / large_values.DIRECTORY, DIRECTORY_ACCESS)
+        yield from denied or self._values.inspect(thorough)
+        if thorough:
+            yield from check_access(self.path / "LOCK", os.R_OK | os.W_OK)  # LevelDB's own lock
+            yield from check_access(self.path / SET_ASIDE, DIRECTORY_ACCESS)
+            yield from check_file_creation(self.path)
+
+    def _create_directory(self) -> None:
+        """Start again with an empty directory. The next inspection restores its files."""
+        self._is_incomplete = True
+        set_aside(self.path)
+        self.path.mkdir(mode=0o700)
+        sync_directory(self.path.parent)
+        new = lock_directory(self.path)
+        os.dup2(new, self.disk.directory_fd, inheritable=False)
+        release_lock(new, unlock=False)
+        self._opened = os.fstat(self.disk.directory_fd)
+
+
+def check_file_creation(directory: Path) -> list[Damage]:
+    """Report a directory in which no file can be created."""
+    try:
+        probe_directory(directory)
+    except OSError as error:
+        if open_files_hint(error):
+            raise
+        advice = "Check its permissions, and the free space, inodes and quota of its volume"
+        cause = f"does not accept new files ({error_text(error)})"
+        return [Damage(directory, cause, advice=advice, blocks_writes=False)]
+    return []

@@ -1,0 +1,134 @@
+"""Guards a database's tables.
+
+A table never changes, so it is read only if its status has changed. LevelDB maps up to 1,000 tables
+into memory, from where a deleted one can be written again.
+"""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from labrpc.system.mappings import read_mapped_file
+from raft.disk.integrity.damage import (
+    MISSING,
+    MODIFIED,
+    REPLACED,
+    Damage,
+    check_access,
+    restore,
+    stat_or_none,
+)
+from raft.disk.integrity.log_format import encode_record
+from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_binding import binding
+from raft.disk.process import error_text
+from raft.file_checks import Fingerprint, fingerprint
+
+MAGIC: Final = (0xDB4775248B80FB57).to_bytes(8, "little")
+"""The last bytes of every table."""
+SCRATCH_DIRECTORY: Final = ".shardkv-verify"
+_LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7  # tags in a MANIFEST record
+
+
+class Tables:
+    """The tables of an open database."""
+
+    def __init__(self, disk: LevelDB) -> None:
+        self._disk = disk
+        self._first_seen: dict[int, os.stat_result] = {}
+        self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}
+
+    def inspect(self, thorough: bool) -> Iterator[Damage]:
+        """Check that all tables exist. Only a thorough check examines those that it knows.
+
+        LevelDB completes a table before it lists it, and deletes it only after it has stopped
+        listing it. A table that is listed before and after a check was needed throughout.
+        """
+        live = self._disk.live_tables()
+        for number in self._first_seen.keys() - live.keys():
+            del self._first_seen[number]
+            self._verdicts.pop(number, None)
+        names = set(os.listdir(self._disk.path))  # noqa: PTH208 - only the names are needed
+        found: list[tuple[int, Damage]] = []
+        for number, size in live.items():
+            name = f"{number:06d}.ldb"
+            if thorough or name not in names or number not in self._verdicts:
+                damages = self._inspect_table(self._disk.path / name, number, size)
+                found += [(number, damage) for damage in damages]
+        still_live = self._disk.live_tables() if found else live
+        return (damage for number, damage in found if number in still_live)
+
+    def _inspect_table(self, path: Path, number: int, size: int) -> list[Damage]:
+        repair = partial(self._restore, path, number, size)
+        try:
+            status = path.stat()
+            if denied := check_access(path):
+                return denied
+            first = self._first_seen.setdefault(number, status)
+            seen, is_intact = self._verdicts.get(number, (None, False))
+            if seen != fingerprint(status):
+                is_intact = _has_footer(path, size) and (seen is None or _is_readable(path, size))
+                self._verdicts[number] = fingerprint(status), is_intact
+        except FileNotFoundError:
+            return [Damage(path, MISSING, repair)]
+        if is_intact:
+            return []
+        return [Damage(path, MODIFIED if os.path.samestat(first, status) else REPLACED, repair)]
+
+    def _restore(self, path: Path, number: int, size: int) -> None:
+        original, present = self._first_seen.get(number), stat_or_none(path)
+        if original is not None and present is not None and os.path.samestat(original, present):
+            original = None  # Its mapping shows the same damage.
+        content = read_mapped_file(path, original, size)
+        if content is None or not content.endswith(MAGIC):
+            raise OSError("there is no intact copy in memory")
+        if present is not None and path.read_bytes() == content:
+            raise OSError("the copy in memory is damaged too")
+        restore(path, content)
+
+
+def _has_footer(path: Path, size: int) -> bool:
+    with path.open("rb", buffering=0) as file:
+        return os.pread(file.fileno(), len(MAGIC), size - len(MAGIC)) == MAGIC
+
+
+def _is_readable(table: Path, size: int) -> bool:
+    """Read all rows as startup does, through a scratch database that has only this table."""
+    scratch = table.with_name(SCRATCH_DIRECTORY)
+    shutil.rmtree(scratch, ignore_errors=True)  # left by a crash; `mkdir` reports a failure
+    scratch.mkdir(mode=0o700)
+    try:
+        shutil.copyfile(table, scratch / "000002.ldb")
+        (scratch / "MANIFEST-000001").write_bytes(_manifest_for_table(2, size))
+        (scratch / "CURRENT").write_bytes(b"MANIFEST-000001\n")
+        with (
+            closing(binding().open_database(str(scratch), paranoid_checks=True)) as database,
+            closing(database.raw_iterator(verify_checksums=True, fill_cache=False)) as rows,
+        ):
+            # All rows are newer than the database, so this one call steps over all of them.
+            rows.seek_to_first()
+    except binding().CorruptionError:
+        return False
+    except binding().Error as error:
+        raise OSError(error_text(error)) from error
+    finally:
+        shutil.rmtree(scratch)
+    return True
+
+
+def _manifest_for_table(number: int, size: int) -> bytes:
+    level = 0  # A scan reads a table of this level whatever its key range is.
+    fields = (_LOG_NUMBER, 0, _NEXT_FILE, number + 1, _LAST_SEQUENCE, 0)
+    table = (_NEW_FILE, level, number, size)
+    empty_key = _varint(8) + bytes(8)
+    return encode_record(b"".join(map(_varint, fields + table)) + empty_key + empty_key)
+
+
+def _varint(number: int) -> bytes:
+    if number < 0x80:
+        return bytes([number])
+    return bytes([number & 0x7F | 0x80]) + _varint(number >> 7)

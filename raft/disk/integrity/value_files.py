@@ -1,0 +1,90 @@
+"""Guards a database's large-value files.
+
+Such a file never changes, so it is read only if its status has changed. It is not held open, and
+can be restored only while the other database has a hard link to it.
+"""
+
+import os
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from labrpc.system.durability import sync_directory
+from raft.disk.integrity.damage import (
+    MISSING,
+    MODIFIED,
+    Damage,
+    check_access,
+    set_aside,
+    stat_or_none,
+)
+from raft.disk.large_values import ValueDamaged, read_content
+from raft.disk.leveldb import LevelDB
+from raft.file_checks import Fingerprint, fingerprint
+
+
+class ValueFiles:
+    """The large-value files of `disk`, some of which it shares with `other`."""
+
+    def __init__(self, disk: LevelDB, other: LevelDB) -> None:
+        self._disk, self._large, self._other = disk, disk.large_values, other.large_values
+        self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}  # for files that have changed
+
+    def inspect(self, thorough: bool) -> Iterator[Damage]:
+        """Check that all needed files exist, and if `thorough`, that they are unchanged.
+
+        A file that is needed before and after a check was needed throughout.
+        """
+        needed = self._large.needed.copy()
+        self._verdicts = {n: verdict for n, verdict in self._verdicts.items() if n in needed}
+        suspects: list[tuple[int, os.stat_result | None]] = []
+        for number in needed.keys() if thorough else needed.keys() - self._large.files_on_disk():
+            path = self._large.file_path(number)
+            status = stat_or_none(path)
+            if denied := check_access(path):
+                yield from denied
+            elif status is None or fingerprint(status) != needed[number]:
+                suspects.append((number, status))
+        if not suspects:
+            return
+        keys = {number: key for key, (number, _) in self._large.files_by_key.copy().items()}
+        links = {seen: number for number, seen in self._other.needed.copy().items()}
+        for number, status in suspects:
+            key, path = keys.get(number), self._large.file_path(number)
+            if status is not None and key is not None and self._is_intact(number, key, status):
+                continue
+            if number in self._large.needed:
+                repair = None
+                if key is not None and needed[number] in links:
+                    source = self._other.file_path(links[needed[number]])
+                    repair = partial(_link, source, path, needed[number])
+                cause = MISSING if status is None else MODIFIED
+                yield Damage(path, cause, repair, needs_flush=key is None)
+
+    def _is_intact(self, number: int, key: bytes, status: os.stat_result) -> bool:
+        seen, is_intact = self._verdicts.get(number, (None, False))
+        if seen == fingerprint(status):
+            return is_intact
+        reference = self._disk.reference(key)
+        if reference is None or reference.file != number:
+            return True  # The key is being written, so the next inspection decides.
+        try:
+            read_content(self._large.file_path(number), reference)
+            is_intact = True
+        except ValueDamaged as error:
+            if isinstance(error.__cause__, OSError):
+                raise error.__cause__ from None
+            is_intact = False
+        self._verdicts[number] = fingerprint(status), is_intact
+        return is_intact
+
+
+def _link(source: Path, path: Path, expected: Fingerprint) -> None:
+    status = stat_or_none(source)
+    if status is None or fingerprint(status) != expected:
+        raise OSError("the other database has no intact link to it")
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    set_aside(path)
+    os.link(source, path)
+    sync_directory(path.parent)
+    sync_directory(path.parent.parent)
