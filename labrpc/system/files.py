@@ -72,6 +72,15 @@ def allocate(descriptor: int, size: int) -> None:
         os.lseek(descriptor, position, os.SEEK_SET)
 
 
+def inode_usage(path: Path) -> tuple[int, int]:
+    """Return the free and total inodes of a volume, or zeros if it reports no limit."""
+    if sys.platform != "win32":
+        volume = os.statvfs(path)
+        if 0 <= volume.f_favail <= volume.f_files:  # Some file systems use -1 for "unknown".
+            return volume.f_favail, volume.f_files
+    return 0, 0
+
+
 def _remove_acl(path: Path) -> None:
     """Remove a file's POSIX access control list, if it has one."""
     if hasattr(os, "removexattr"):

@@ -386,6 +386,10 @@ class LargeValues:
     def file_path(self, number: int) -> Path:
         return self._directory / f"{number:016x}"
 
+    def file_name(self, number: int) -> str:
+        """Like `file_path`, but faster."""
+        return f"{self._directory}/{number:016x}"
+
     def files_on_disk(self) -> set[int]:
         """Return the numbers of the files that exist."""
         files = self._directory.iterdir() if file_checks.is_dir(self._directory) else ()

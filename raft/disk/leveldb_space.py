@@ -13,6 +13,7 @@ from pathlib import Path
 from time import thread_time
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.disk import dead_space
 from raft.disk.dead_space import PIECE_BYTES, Row, SizedRange, Table
@@ -32,6 +33,8 @@ SPARE_BYTES: Final = 16 * MIB
 """Free space that a compaction leaves for the writes that arrive while it runs."""
 FLUSH_SPARE_BYTES: Final = 4 * MIB
 """The same for a flush, which is brief and ends by deleting the WAL file."""
+SPARE_INODES: Final = 8
+"""Free inodes without which a flush or compaction is deferred."""
 LIVE_ROWS_MAX: Final = 20_000
 """A slowly scanned range with more live rows is left to `estimate`, which only samples them."""
 UNLINK_POLL_SECONDS: Final = 0.01
@@ -102,13 +105,16 @@ class DatabaseSpace:
         Raises:
             CompactionDeferred: The disk has too little free space.
         """
-        self._defer_if_damaged()
+        self._check_directory()
         needed = 2 * self._parts.buffered() + FLUSH_SPARE_BYTES  # once in the WAL, once in a table
         _defer_if_missing(await self._run(self._parts.writer, partial(self._missing_bytes, needed)))
 
-    def _defer_if_damaged(self) -> None:
+    def _check_directory(self) -> None:
         if not self._parts.reclaimer.can_create_files():
             raise CompactionDeferred(f"{self._parts.path} is missing, damaged or not writable")
+        free, total = inode_usage(self._parts.path)
+        if total and free < SPARE_INODES:
+            raise CompactionDeferred(f"only {free} inodes are free; delete some files and retry")
 
     async def drain_buffer(self) -> None:
         """Pass the buffered writes to LevelDB, so that measurements include them."""
@@ -189,7 +195,7 @@ class DatabaseSpace:
             CompactionDeferred: A snapshot is open, or the disk has too little free space.
         """
         parts, lo, hi = self._parts, piece.starts[0], piece.end
-        self._defer_if_damaged()
+        self._check_directory()
         if parts.reclaimer.snapshots:
             raise CompactionDeferred(
                 "a backup, snapshot transfer or replica check still reads the old data; retry "

@@ -360,7 +360,7 @@ class Explainer:
             if not health.has_disk_space:
                 problems.append(
                     "free disk space is below free_percent_min, so the node rejects client writes, "
-                    "or too low for a replica to catch up"
+                    "or too low for a replica to catch up (or it lacks inodes or data files)"
                 )
             if not health.is_disk_fast:
                 problems.append(

@@ -22,7 +22,7 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from labrpc.system.files import allocate
+from labrpc.system.files import allocate, inode_usage
 from raft import file_checks
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.limits import MIB
@@ -40,19 +40,33 @@ BALLAST_SHARE_MAX: Final = 0.05
 
 
 class DiskUsage(NamedTuple):
-    """The free and total space of a volume, in bytes."""
+    """The free and total space of a volume in bytes, and its free and total inodes."""
 
     free: int
     total: int
+    free_inodes: int = 0
+    total_inodes: int = 0
+    """Zero if the file system has no fixed limit, as with Btrfs."""
 
     @property
     def percent(self) -> float:
         """The free space as a percentage of the volume."""
         return 100.0 * self.free / self.total if self.total else 100.0
 
+    @property
+    def inode_percent(self) -> float:
+        """The free inodes as a percentage of all."""
+        return 100.0 * self.free_inodes / self.total_inodes if self.total_inodes else 100.0
+
+    def has_inodes(self, needed: int) -> bool:
+        """Return whether this many more files can be created."""
+        return not self.total_inodes or self.free_inodes >= needed
+
 
 OPENING_BYTES: Final = 64 * MIB
 """The space needed to open a node's databases, which flushes their memtables to files."""
+OPENING_INODES: Final = 16
+"""The number of files that this may create."""
 
 UNLIMITED: Final = DiskUsage(1 << 40, 1 << 40)
 
@@ -60,7 +74,7 @@ UNLIMITED: Final = DiskUsage(1 << 40, 1 << 40)
 def disk_usage(directory: Path) -> DiskUsage:
     """Return the usage of a directory's volume. Space reserved for root does not count as free."""
     found = shutil.disk_usage(directory)
-    return DiskUsage(found.free, found.total)
+    return DiskUsage(found.free, found.total, *inode_usage(directory))
 
 
 class DiskSpace:
@@ -70,7 +84,7 @@ class DiskSpace:
 
     Args:
         read_usage: Returns the current usage of the volume. If it fails, the state is unchanged.
-        percent_min: The watermark as a percentage of the volume, or 0 for none.
+        percent_min: The watermark as a percentage of the space and of the inodes, or 0 for none.
         on_low_space: Called after each check that finds too little space, to free what it can.
     """
 
@@ -106,7 +120,7 @@ class DiskSpace:
 
     def has_spare_space(self) -> bool:
         """Return whether the node can afford to keep log entries for a backup."""
-        return self.space.free > self.reserved_bytes + SPARE_BYTES
+        return self.has_disk_space and self.space.free > self.reserved_bytes + SPARE_BYTES
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -114,17 +128,20 @@ class DiskSpace:
         if self.has_disk_space:
             return ()
         watermark = self._percent_min
+        free = f"{self.space.percent:.1f} % of the disk is free"
+        if self.space.inode_percent < self.space.percent:
+            free = f"{self.space.inode_percent:.1f} % of the disk's inodes are free (see `df -i`)"
         return (
-            f"only {self.space.percent:.1f} % of the disk is free, which is below "
+            f"only {free}, which is below "
             f"free_percent_min ({watermark:g}): client writes are rejected until "
             f"{watermark * RESUME_FACTOR:.1f} % is free",
         )
 
-    def measure(self) -> DiskUsage:
-        """Return the current usage, because a transfer can fill a disk between two checks."""
+    def measure(self) -> tuple[int, int]:
+        """Return the free and total bytes now. A transfer can fill a disk between two checks."""
         with contextlib.suppress(OSError):  # `check` logs the failure
             self.space = self._read_usage()
-        return self.space
+        return self.space.free, self.space.total
 
     def check(self) -> None:
         """Check the free space now."""
@@ -134,12 +151,13 @@ class DiskSpace:
             log.warning("failed to determine the free disk space: %s", error)
             return
         watermark = self._percent_min
-        if self.has_disk_space and space.percent < watermark:
+        percent = min(space.percent, space.inode_percent)
+        if self.has_disk_space and percent < watermark:
             self.has_disk_space = False
             log.warning("%s. Free up disk space", *self.warnings)
-        elif not self.has_disk_space and space.percent >= watermark * RESUME_FACTOR:
+        elif not self.has_disk_space and percent >= watermark * RESUME_FACTOR:
             self.has_disk_space = True
-            log.warning("%.1f %% of the disk is free: accepting client writes again", space.percent)
+            log.warning("%.1f %% of the disk is free: accepting client writes again", percent)
         if not self.has_disk_space:
             self._on_low_space()
 

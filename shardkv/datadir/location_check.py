@@ -11,9 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from labrpc.errors import CannotListen
+from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.errors import DataUnusable
-from shardkv.datadir.disk_space import OPENING_BYTES
+from shardkv.datadir.disk_space import OPENING_BYTES, OPENING_INODES
 
 
 def check(path: Path, *, new: bool) -> None:
@@ -55,6 +56,18 @@ def check(path: Path, *, new: bool) -> None:
                 f"{path}: only {free} bytes of disk space are free, but opening the databases "
                 f"requires {OPENING_BYTES}"
             )
+        if new:
+            check_inodes(ancestor)
+
+
+def check_inodes(directory: Path) -> None:
+    """Raise `DataUnusable` if a volume has too few free inodes to open a node's databases."""
+    free, total = inode_usage(directory)
+    if total and free < OPENING_INODES:
+        raise DataUnusable(
+            f"{directory}: only {free} inodes are free, but opening the databases requires "
+            f"{OPENING_INODES}. Delete other files on that volume (see `df -i`)"
+        )
 
 
 def is_present(path: Path) -> bool:

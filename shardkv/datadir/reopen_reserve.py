@@ -24,6 +24,8 @@ PENDING_BYTES: Final = 8 * MIB
 """Allowance for the data written before the next check."""
 COMPACTION_BYTES_MAX: Final = 64 * MIB
 """The most that LevelDB writes in one compaction."""
+RESERVED_INODES: Final = 128
+"""Allowance for the files of pending large values, of one compaction and of reopening."""
 AMPLE_BYTES: Final = 1024 * MIB
 """With this much free space, the store's files need not be measured."""
 
@@ -50,8 +52,9 @@ class ReopenReserve:
             self._cached_until = now + CACHE_SECONDS
             # a file was deleted during the check; retry next time
             with contextlib.suppress(OSError):
-                free = self._read_usage().free
-                self._has_disk_space = free >= AMPLE_BYTES or free >= self._needed()
+                usage = self._read_usage()
+                has_bytes = usage.free >= AMPLE_BYTES or usage.free >= self._needed()
+                self._has_disk_space = has_bytes and usage.has_inodes(RESERVED_INODES)
         return self._has_disk_space
 
     def _needed(self) -> int:

@@ -40,6 +40,8 @@ QUICK_CHECK_SECONDS: Final = 0.05
 POLL_SECONDS: Final = 2.0
 CPU_SHARE: Final = 0.005
 """Inspections that only follow a change to a directory use at most this share of the time."""
+ALARM_CPU_SHARE: Final = 0.05
+"""The same for those that look whether reported damage has been undone."""
 SETTLE_SECONDS: Final = 0.05
 """The pause before a repair, in which a command such as `rm -r` or `mv` can finish."""
 REPAIR_ROUNDS: Final = 4
@@ -79,7 +81,7 @@ class StorageMonitor:
         """Syncs wait while these differ. A check covers the suspicions raised before its start."""
         self._repaired_at: dict[str, float] = {}
         self._directory_times: list[int] = []
-        self._quick_check_from = self._inspect_from = self._rotate_from = -inf
+        self._quick_check_from = self._inspect_from = self._retry_from = self._rotate_from = -inf
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._log_disk.before_sync = self._quick_check
         self._log_disk.after_sync = self._confirm_sync
@@ -148,8 +150,11 @@ class StorageMonitor:
             return
         if not self._log_disk.pending_syncs:
             self._quick_check()
-        if self._suspicions != self._suspicions_checked or self.alarms:
+        if self._is_durable and self._suspicions != self._suspicions_checked:
             self._start_check(thorough=True)
+        elif self.alarms or not self._is_durable:
+            if self._loop.time() >= self._retry_from:
+                self._start_check(thorough=True)
         elif self._loop.time() >= self._inspect_from:
             times = self._inspector.directory_times()
             if times != self._directory_times:
@@ -184,6 +189,7 @@ class StorageMonitor:
                 if not open_files_hint(error):
                     raise
                 log.warning("cannot check the data files: %s", error_text(error))
+            self._retry_from = self._loop.time() + self._inspector.cpu_seconds / ALARM_CPU_SHARE
             if not thorough:
                 self._inspect_from = self._loop.time() + self._inspector.cpu_seconds / CPU_SHARE
 
@@ -195,14 +201,14 @@ class StorageMonitor:
         if found:
             await asyncio.sleep(SETTLE_SECONDS)
             found = await self._in_thread(partial(inspect, True))
-        elif thorough and self._inspector.wal.has_unverified_records:
-            await self._rotate_wal(is_suspected)
         for _ in range(REPAIR_ROUNDS):
             repaired, found = await self._repair(found)
             if not repaired:
                 break
-            self._record_repairs(repaired)
             found = await self._in_thread(partial(inspect, True))
+            self._record_repairs(repaired)
+        if thorough and not found and self._inspector.wal.has_unverified_records:
+            await self._rotate_wal(is_suspected)
         return found
 
     async def _rotate_wal(self, is_urgent: bool) -> None:

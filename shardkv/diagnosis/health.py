@@ -30,6 +30,7 @@ from shardkv.diagnosis.replication import (
     voter_counts,
 )
 from shardkv.diagnosis.survey import Survey
+from shardkv.process.restart_checks import DATA_FILES
 from shardkv.protocol.admin import (
     HealthReport,
     NodeHealth,
@@ -195,7 +196,10 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
     health = next((one for one in polled if one.node == node), None)
     disk = observed.progress.get(node) or health
     if disk is not None and not disk.has_disk_space:
-        text = f"free disk space on {node} is below free_percent_min"
+        text = f"free disk space on {node} is below free_percent_min, in bytes or inodes"
+        problems = observed.self_checks.get(node, SelfCheck()).rehearsal.problems
+        if any(subject == DATA_FILES for subject, _ in problems):
+            text = f"{node} has damaged data files or a full disk"
         if all(replica.superseded for replica in status.replicas):
             yield Finding(Kind.DISK_FULL, WARNING, f"{text}, but it holds no replica", node)
         else:

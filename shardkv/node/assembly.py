@@ -305,6 +305,7 @@ class GroupServices:
             rng=self._rng,
             wall_ms=wall_ms,
             has_disk_space=self._services.has_disk_space,
+            is_durable=self._services.is_durable,
         )
         self.hint_queue.open()
         HintedHandoffService(self.hint_queue).serve(self.transport)

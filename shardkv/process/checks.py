@@ -83,6 +83,7 @@ def check_resources(directory: Path, *, is_rehearsal: bool = False) -> None:
             f"{open_files.FILES_MIN}; run `ulimit -n {open_files.FILES_RECOMMENDED}` before "
             "starting it"
         )
+    location_check.check_inodes(directory)
     free = shutil.disk_usage(directory).free
     if is_rehearsal:  # The ballast is kept for the real start.
         ballast = directory / BALLAST_FILE

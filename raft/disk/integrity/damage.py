@@ -65,6 +65,15 @@ def check_access(path: Path, mode: int = os.R_OK) -> list[Damage]:
     return [Damage(path, cause, advice=advice, blocks_writes=False)]
 
 
+def is_untouched(path: str, expected: file_checks.Fingerprint) -> bool:
+    """Return whether a file is unchanged and readable. `Path` is too slow for thousands of them."""
+    try:
+        found = file_checks.fingerprint(os.stat(path))  # noqa: PTH116
+    except OSError:  # The caller then examines the file.
+        return False
+    return found == expected and os.access(path, os.R_OK, effective_ids=True)
+
+
 def probe_directory(directory: Path) -> None:
     """Create and delete a file in a directory, or raise `OSError`."""
     (directory / TEMP_NAME).touch(mode=0o600)

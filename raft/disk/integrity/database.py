@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.system.durability import sync_directory
+from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.disk import large_values
 from raft.disk.integrity.damage import (
@@ -27,6 +28,8 @@ from raft.disk.process import error_text, open_files_hint, release_lock
 from raft.errors import DataInUse
 
 DIRECTORY_ACCESS: Final = os.R_OK | os.W_OK | os.X_OK
+FLUSH_INODES: Final = 2
+"""A flush creates a WAL file and a table."""
 
 
 class DatabaseFiles:
@@ -49,7 +52,12 @@ class DatabaseFiles:
     def can_create_files(self) -> bool:
         """Return whether a flush would find the directory, and could write to it."""
         is_writable = os.access(self.path, DIRECTORY_ACCESS, effective_ids=True)
-        return is_writable and not self._is_incomplete and not self.displacement()
+        try:
+            free, total = inode_usage(self.path)
+            has_inodes = not total or free >= FLUSH_INODES
+            return is_writable and has_inodes and not (self._is_incomplete or self.displacement())
+        except OSError:  # An inspection reports it.
+            return False
 
     def is_taken_over(self) -> bool:
         """Return whether the path names another directory that must not be moved aside."""

@@ -19,6 +19,7 @@ from raft.disk.integrity.damage import (
     REPLACED,
     Damage,
     check_access,
+    is_untouched,
     restore,
     stat_or_none,
 )
@@ -41,6 +42,7 @@ class Tables:
         self._disk = disk
         self._first_seen: dict[int, os.stat_result] = {}
         self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}
+        self._unmapped: set[int] = set()  # lost tables, for which searching again is pointless
 
     def inspect(self, thorough: bool) -> Iterator[Damage]:
         """Check that all tables exist. Only a thorough check examines those that it knows.
@@ -56,7 +58,12 @@ class Tables:
         found: list[tuple[int, Damage]] = []
         for number, size in live.items():
             name = f"{number:06d}.ldb"
-            if thorough or name not in names or number not in self._verdicts:
+            seen, is_intact = self._verdicts.get(number, (None, False))
+            if seen is not None and is_intact:
+                is_intact = (
+                    is_untouched(f"{self._disk.path}/{name}", seen) if thorough else name in names
+                )
+            if not is_intact:
                 damages = self._inspect_table(self._disk.path / name, number, size)
                 found += [(number, damage) for damage in damages]
         still_live = self._disk.live_tables() if found else live
@@ -76,6 +83,7 @@ class Tables:
         except FileNotFoundError:
             return [Damage(path, MISSING, repair)]
         if is_intact:
+            self._unmapped.discard(number)
             return []
         return [Damage(path, MODIFIED if os.path.samestat(first, status) else REPLACED, repair)]
 
@@ -83,8 +91,9 @@ class Tables:
         original, present = self._first_seen.get(number), stat_or_none(path)
         if original is not None and present is not None and os.path.samestat(original, present):
             original = None  # Its mapping shows the same damage.
-        content = read_mapped_file(path, original, size)
+        content = None if number in self._unmapped else read_mapped_file(path, original, size)
         if content is None or not content.endswith(MAGIC):
+            self._unmapped.add(number)
             raise OSError("there is no intact copy in memory")
         if present is not None and path.read_bytes() == content:
             raise OSError("the copy in memory is damaged too")

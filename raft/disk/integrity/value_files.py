@@ -15,6 +15,7 @@ from raft.disk.integrity.damage import (
     MODIFIED,
     Damage,
     check_access,
+    is_untouched,
     set_aside,
     stat_or_none,
 )
@@ -39,6 +40,8 @@ class ValueFiles:
         self._verdicts = {n: verdict for n, verdict in self._verdicts.items() if n in needed}
         suspects: list[tuple[int, os.stat_result | None]] = []
         for number in needed.keys() if thorough else needed.keys() - self._large.files_on_disk():
+            if is_untouched(self._large.file_name(number), needed[number]):
+                continue
             path = self._large.file_path(number)
             status = stat_or_none(path)
             if denied := check_access(path):

@@ -97,6 +97,7 @@ class HintedWriteQueue:
         routing: Maps a key to its shard.
         wall_ms: The wall clock, used only to report the age of the queue.
         has_disk_space: Returns whether the disk has free space for client writes.
+        is_durable: Returns whether a restart would find the writes that have been synced.
 
     Attributes:
         is_stopping: Whether the node is shutting down, so that remote clients should use another
@@ -119,6 +120,7 @@ class HintedWriteQueue:
         rng: Random,
         wall_ms: Callable[[], int],
         has_disk_space: Callable[[], bool] = lambda: True,
+        is_durable: Callable[[], bool] = lambda: True,
     ) -> None:
         self.node, self.prefixes = node, tuple(prefixes)
         self.is_stopping = False
@@ -128,6 +130,7 @@ class HintedWriteQueue:
         self._replicas, self._routing, self._rng = replicas, routing, rng
         self._view = NodeView(replicas, clerk, deliveries.network, routing)
         self._wall_ms, self._has_disk_space = wall_ms, has_disk_space
+        self._is_durable = is_durable
         self._loop = asyncio.get_running_loop()
         self._hints: dict[bytes, KeyHints] = {}
         self._shards: dict[ShardId, dict[bytes, None]] = {}  # the queued keys of each shard
@@ -395,6 +398,8 @@ class HintedWriteQueue:
             self._deliveries.withdraw(self._in_flight[key])  # it was not sent, and is replaced
         await self._persist(key, hints)
         self.counts["kept"] += 1
+        if not self._is_durable():
+            raise OutcomeUnknown(f"the data files of {self.node} are damaged")
         return HintedReply(HintedStatus.HINTED, node=self.node, base=hints.newest.base)
 
     def _check_capacity(self, key: bytes, hints: KeyHints) -> None:

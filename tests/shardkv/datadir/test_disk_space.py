@@ -42,6 +42,15 @@ def test_full_disk_allows_only_commands_that_add_no_data() -> None:
     assert not any(map(is_allowed_when_disk_full, refused))
 
 
+def test_free_inodes_count_like_free_space() -> None:
+    inodes = iter([(0, 0), (50, 1000), (49, 1000), (59, 1000), (60, 1000)])
+    space = DiskSpace(lambda: DiskUsage(WIDE.free, WIDE.total, *next(inodes)))
+    for expected in (True, True, False, False, True):
+        space.check()
+        assert space.has_disk_space is expected
+        assert all("inodes" in warning for warning in space.warnings)
+
+
 def test_free_space_watermark_has_hysteresis() -> None:
     """A disk that hovers around the watermark must not flap."""
     free = [100.0, 5.0, 4.9, 5.1, 5.9, 6.0, 5.0, 4.0]

@@ -12,6 +12,14 @@ from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
 
 
+@pytest.mark.parametrize(
+    ("free", "total", "accepts"), [(0, 0, True), (9, 900, False), (500, 900, True)]
+)
+def test_reserve_includes_inodes(tmp_path: Path, free: int, total: int, accepts: bool) -> None:
+    usage = DiskUsage(AMPLE_BYTES, AMPLE_BYTES, free, total)
+    assert ReopenReserve(tmp_path, lambda: usage, lambda: 0.0)() is accepts
+
+
 class Volume:
     def __init__(self, free: int) -> None:
         self.free, self.now, self.looks = free, 0.0, 0

@@ -15,6 +15,8 @@ from random import Random
 import pytest
 
 import shardkv
+from raft.disk.integrity import damage as file_damage
+from raft.disk.integrity import manifest
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.records import APPLICATION
 from raft.errors import DataInUse
@@ -243,6 +245,26 @@ def test_idle_node_repairs_a_deletion(
             damage(node, pattern, delete)
             while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.001)
+            await node.check_restart()
+
+    asyncio.run(scenario())
+
+
+def test_record_appended_while_the_manifest_is_copied_is_kept(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        loop, restoring = asyncio.get_running_loop(), file_damage.restoring
+
+        def flush_first(path: Path, content: bytes) -> object:
+            monkeypatch.setattr(manifest, "restoring", restoring)
+            asyncio.run_coroutine_threadsafe(node.store(), loop).result()
+            return restoring(path, content)
+
+        async with running(directory) as node:
+            monkeypatch.setattr(manifest, "restoring", flush_first)
+            damage(node, "data/MANIFEST-*", delete)
+            assert await node.databases.restart_problems() == []
             await node.check_restart()
 
     asyncio.run(scenario())
