@@ -30,7 +30,6 @@ from shardkv.diagnosis.replication import (
     voter_counts,
 )
 from shardkv.diagnosis.survey import Survey
-from shardkv.process.restart_checks import DATA_FILES
 from shardkv.protocol.admin import (
     HealthReport,
     NodeHealth,
@@ -41,7 +40,7 @@ from shardkv.protocol.admin import (
     leaders_of,
 )
 from shardkv.protocol.monitoring import NodeProgress
-from shardkv.protocol.self_check import SelfCheck
+from shardkv.protocol.self_check import DATA_FILES, SelfCheck
 from shardkv.util.text import group_name, shown
 
 STALL_SECONDS: Final = 10.0

@@ -26,7 +26,7 @@ from shardkv.process import checks
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.node_auth import Credentials, NodeAuth, load_credentials, run_in_thread
 from shardkv.protocol.placement import PING, Pong
-from shardkv.protocol.self_check import FailedConnection, Problem, Rehearsal
+from shardkv.protocol.self_check import DATA_FILES, FailedConnection, Problem, Rehearsal
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import OFF
@@ -34,7 +34,6 @@ from shardkv.settings.values import OFF
 CONNECT_SECONDS: Final = 2.0
 SETTINGS: Final = "settings"
 CREDENTIALS: Final = "certificates or secrets"
-DATA_FILES: Final = "data files"
 _FILE_ADVICE: Final = "Correct or restore the file while the node is still running"
 
 

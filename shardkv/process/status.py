@@ -20,7 +20,6 @@ from shardkv.node.peer_directories import PeerDirectories
 from shardkv.node.rehearser import Rehearser
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.node_auth import NodeAuth
-from shardkv.process.restart_checks import DATA_FILES
 from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
@@ -30,6 +29,7 @@ from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
 from shardkv.protocol.locks import LOCKS, Locks, summarize_locks
 from shardkv.protocol.monitoring import DISK, NodeDisk
 from shardkv.protocol.self_check import (
+    DATA_FILES,
     SELF_CHECK,
     SELF_CHECK_DETAILS,
     Problem,

@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 SELF_CHECK: Final = "admin.self_check"
 SELF_CHECK_DETAILS: Final = "admin.self_check_details"
 """Returns the latest report with its details, which can quote paths. The request is empty."""
+DATA_FILES: Final = "data files"
+"""The subject of a problem with the files of the databases."""
 
 
 class SelfCheckRequest(NamedTuple):

@@ -15,8 +15,9 @@ MISSING: Final = "was deleted or renamed"
 REPLACED: Final = "was replaced"
 MODIFIED: Final = "was truncated or overwritten"
 REPLACE_NODE_ADVICE: Final = (
-    "leave the node running, take a backup, and replace the node: add a new one, and run "
-    "`shardkv ctl drain` for this one"
+    "leave the node running and take a backup. If the other nodes are healthy, then stop this "
+    "one, move its whole directory aside and add it again under the same name (restart `shardkv "
+    "auto` or `shardkv up`, or use `shardkv init --join`). If they are not, restore the backup"
 )
 LOST_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {REPLACE_NODE_ADVICE}"
 TEMP_NAME: Final = ".shardkv-repair"
