@@ -8,9 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-if sys.platform != "win32":
-    import fcntl
-
 _OWN_DESCRIPTORS: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
 
@@ -59,6 +56,8 @@ def writer_of(file: Path) -> int | None:
     None is also returned if the system does not list descriptors. Other failures raise `OSError`.
     """
     if sys.platform != "win32" and os.access(_OWN_DESCRIPTORS, os.R_OK):
+        import fcntl  # Clients do not need it.
+
         wanted = file.stat()
         for descriptor in open_descriptors():
             with suppress(OSError):  # Another thread has closed it.

@@ -49,7 +49,7 @@ def newest_wal(path: Path) -> Path | None:
 class WalPreallocator:
     """Preallocates the WAL of a database whose writes are all synced."""
 
-    def __init__(self, path: Path, is_in_place: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, path: Path, is_in_place: Callable[[], bool]) -> None:
         self._path = path
         self._is_in_place = is_in_place  # If not, the path may lead to another store's WAL.
         self._left = 0  # approximate preallocated bytes remaining

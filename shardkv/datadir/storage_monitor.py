@@ -30,7 +30,7 @@ from raft.disk.leveldb_space import CompactionDeferred
 from raft.disk.process import error_text, open_files_hint
 from raft.disk.worker import Worker, resolve_future
 from raft.errors import StorageFailed
-from raft.host.background import start_background_task
+from raft.host.background import start_background_task, wait_shielded
 from shardkv.datadir.storage_inspector import TAKEN_OVER, StorageInspector
 
 log = logging.getLogger("shardkv.nodedir")
@@ -100,7 +100,7 @@ class StorageMonitor:
 
     async def restart_problems(self) -> list[str]:
         """Check and repair the files, and return what would still make a restart fail."""
-        await asyncio.shield(self._start_check(thorough=True))
+        await wait_shielded(self._start_check(thorough=True))
         return list(self.alarms)
 
     async def close(self) -> None:
