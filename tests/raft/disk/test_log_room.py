@@ -62,7 +62,7 @@ def test_no_preallocation_for_wal_opened_in_append_mode(
     handle = os.open(log, os.O_WRONLY | os.O_CREAT | flags)
     os.write(handle, b"record")
 
-    WalPreallocator(tmp_path).reserve(1)
+    WalPreallocator(tmp_path, lambda: True).reserve(1)
     os.write(handle, b" and another")
     os.close(handle)
 
@@ -74,7 +74,7 @@ def test_no_preallocation_for_wal_not_open_in_this_process(tmp_path: Path) -> No
     log = tmp_path / "000003.log"
     log.write_bytes(b"record")
 
-    WalPreallocator(tmp_path).reserve(1)
+    WalPreallocator(tmp_path, lambda: True).reserve(1)
 
     assert log.read_bytes() == b"record"
 
@@ -87,4 +87,4 @@ def test_preallocation_on_full_disk_does_not_fail(
 
     with (tmp_path / "000003.log").open("wb"):  # keep it open, as LevelDB does
         monkeypatch.setattr(preallocation.os, "pwrite", full)
-        WalPreallocator(tmp_path).reserve(1)
+        WalPreallocator(tmp_path, lambda: True).reserve(1)
