@@ -5,15 +5,14 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakSet
 
 from labrpc.address_book import AddressBook
-from labrpc.errors import Refused, RpcError, Unreachable
-from labrpc.grpc.client.diagnosis import diagnose
-from labrpc.grpc.tls import Tls
+from labrpc.errors import Refused, RpcError
+from labrpc.grpc.tls import Tls, TlsMaterial
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.system.resources import open_file_limit
@@ -39,12 +38,13 @@ from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.node.auth.secret_reloader import SecretReloader
 from shardkv.node.auth.token_monitor import TokenMonitor
 from shardkv.process import event_file, logs
+from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 
 T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.5
-"""Timeout for trying a secret on a peer, and for finding out why a connection failed."""
+"""Timeout for trying a secret on a peer."""
 
 
 @dataclass(frozen=True)
@@ -61,24 +61,15 @@ class Credentials:
     def transport(self, cluster: bytes, node: str) -> GrpcTransport:
         """Return a new client-only transport that authenticates with exactly these credentials."""
         proof = node_secret.proof(self.secret, cluster, node)
-        return _DiagnosingTransport(
-            cluster, node, tls=self.tls, credential=proof, direct=False, calls_only=True
+        return GrpcTransport(
+            cluster,
+            node,
+            tls=self.tls,
+            credential=proof,
+            direct=False,
+            calls_only=True,
+            explain_failures=True,
         )
-
-
-class _DiagnosingTransport(GrpcTransport):
-    """A transport whose errors name a TLS problem, which gRPC reports only as a closed socket."""
-
-    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        try:
-            return await super().call(to, method, body, timeout=timeout)
-        except Unreachable as error:
-            seconds = min(PROBE_SECONDS, deadline - loop.time())
-            if seconds > 0 and (reason := await diagnose(to, self._tls, seconds=seconds)):
-                raise Unreachable(f"{to} cannot be reached: {reason}") from error
-            raise
 
 
 def load_credentials(directory: Path, config: NodeConfig) -> Credentials:
@@ -92,12 +83,29 @@ def load_credentials(directory: Path, config: NodeConfig) -> Credentials:
     secret, _ = (read() for read in _secret_readers(directory, config))
     if tls is None:
         return Credentials(None, secret)
-    found = certificate_problems(tls.current(), advertised_addresses(config))
+    material, addresses = tls.current(), advertised_addresses(config)
+    start, end = _flawless_period(material, addresses)
+    if start <= time.time() < end:
+        return Credentials(tls, secret)
+    found = certificate_problems(material, addresses)
     problems = found.as_server + found.as_client
     # A node also connects to its own client port.
     return Credentials(
         tls, secret, problems, problems if config.tls_client_auth else found.as_server
     )
+
+
+@lru_cache(maxsize=1)
+def _flawless_period(
+    material: TlsMaterial, addresses: tuple[tuple[str, str], ...]
+) -> tuple[float, float]:
+    """Return the Unix times between which these certificates need no further validation.
+
+    Validation takes several handshakes, and an idle node would repeat it for every rehearsal.
+    """
+    if any(certificate_problems(material, addresses)):
+        return 0.0, 0.0
+    return time.time(), tls_contexts.not_after(material)
 
 
 def _secret_readers(

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from labrpc.grpc.tls import TlsMaterial
-from shardkv.settings import tls_contexts, tls_keys
+from shardkv.settings import tls_contexts
 
 
 class Roles(NamedTuple):
@@ -26,6 +26,8 @@ class Roles(NamedTuple):
 
     def _problems(self, material: TlsMaterial) -> list[str]:
         """Return one entry for each requirement: the problem, or "" if it is met."""
+        from shardkv.settings import tls_keys  # Most clients never see a renewal.
+
         problems = []
         for as_client, is_needed in ((False, self.server), (True, self.client)):
             if is_needed:

@@ -198,12 +198,12 @@ class PeerChannel:
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            if self.connected and attempt.cancelling():  # keep the frames of `replace_stream`
-                return await self._dial()
-            raise StreamLost(Unreachable(f"reconnecting to {self._address}")) from None
+            if not (self.connected and attempt.cancelling()):
+                raise StreamLost(Unreachable(f"reconnecting to {self._address}")) from None
         finally:
             self._dial_task = None
             del attempt  # its error refers to this frame, and that cycle would keep a socket open
+        return await self._dial()  # `redial` must not drop the frames that `replace_stream` queued
 
     async def _run_stream(self, stream: Stream) -> None:
         """Send frames until the stream is lost, which raises, or until it can be replaced."""

@@ -16,6 +16,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+from labrpc.errors import Unreachable
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 
@@ -79,6 +80,22 @@ async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSH
             return await _diagnose_tls(host, int(port), tls)
     except (OSError, TimeoutError):  # no listener or no response, so TLS is not the cause
         return ""
+
+
+async def with_tls_reason(
+    call: Awaitable[bytes], address: Address, tls: Tls | None, timeout: float
+) -> bytes:
+    """Await a call. If it cannot connect, use the rest of its timeout to find a TLS problem."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    try:
+        return await call
+    except Unreachable as error:
+        failure = str(error)
+    seconds = deadline - loop.time()
+    if seconds > 0 and (reason := await diagnose(address, tls, seconds=seconds)):
+        failure = f"{address} cannot be reached: {reason}"
+    raise Unreachable(failure)
 
 
 async def _diagnose_plaintext(host: str, port: int) -> str:

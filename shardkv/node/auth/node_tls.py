@@ -68,8 +68,8 @@ def certificate_problems(
     if uncovered and (named or not as_server):  # The names of an unusable certificate are unknown.
         as_server.append(
             f"peers and clients cannot connect to {', '.join(uncovered)}: this node's "
-            f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "
-            "cover each of these hosts"
+            f"certificate is valid for {shown(', '.join(named) or 'no host')}, so install "
+            "one that covers each of these hosts as tls_cert"
         )
     return CertificateProblems(tuple(as_server), tuple(as_client))
 

@@ -192,7 +192,8 @@ class RpcAuthorizer:
         if self._authenticator.has_users:
             raise PermissionDenied(
                 f"{peer.sender!r:.64} failed to authenticate as a node of this cluster: "
-                "copy the file `node.secret` to it from another node"
+                "copy the file `node.secret` to it from another node, or correct its "
+                "node_secret_file if that is set"
             )
 
     def is_node(self, peer: PeerInfo) -> bool:

@@ -11,6 +11,7 @@ from labrpc.errors import CannotListen, Unreachable
 from labrpc.grpc.transport import GrpcTransport
 from shardkv.node.auth.node_tls import NodeTls, certificate_problems
 from shardkv.node.auth.peer_admission import KnownNodes
+from shardkv.process.node_auth import Credentials
 from shardkv.settings.tls_roles import Roles
 from tests.support.certs import Authority, install
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, echo, run
@@ -92,3 +93,21 @@ def test_a_server_only_certificate_is_enough_until_the_node_has_a_peer(tmp_path:
 
     known.update_registered([("n2", ["n2:7400"])])
     assert "clientAuth" in node.warnings(time.time())[0]
+
+
+def test_a_rehearsed_connection_names_its_certificate_problem(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    served = ca.sign("n1", ["IP:127.0.0.1"]).dialling()
+    credentials = Credentials(ca.sign("n2", ["n2"], usage="serverAuth").dialling(), b"")
+
+    async def scenario() -> None:
+        peer = GrpcTransport(CLUSTER, "n1", address=LOOPBACK, tls=served)
+        me = credentials.transport(CLUSTER, "n2")
+        try:
+            with pytest.raises(Unreachable, match="clientAuth"):
+                await me.call(await peer.start(), "echo", b"", timeout=SOON)
+        finally:
+            await me.close()
+            await peer.close()
+
+    run(scenario())

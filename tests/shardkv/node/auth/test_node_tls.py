@@ -260,6 +260,6 @@ def test_node_warns_of_addresses_missing_from_certificate(
     assert warning == (
         "peers and clients cannot connect to peer 10.0.0.1:7401: "
         "this node's certificate is valid for kv-1, "
-        "10.0.0.2, but must cover each of these hosts"
+        "10.0.0.2, so install one that covers each of these hosts as tls_cert"
     )
     assert warning in caplog.text
