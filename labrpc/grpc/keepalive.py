@@ -24,8 +24,8 @@ _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
 
 They are retransmits, probes, unacked, last_ack_recv, bytes_acked and notsent.
 """
-_LAST_DATA: Final = Struct("=44x I 4x I")
-"""The layout of last_data_sent and last_data_recv in `tcp_info`."""
+_LAST_DATA: Final = Struct("=16x I 24x I 4x I")
+"""The layout of snd_mss, last_data_sent and last_data_recv in `tcp_info`."""
 
 
 class UnackedData(NamedTuple):
@@ -84,7 +84,11 @@ def quiet_seconds(connection: socket.socket) -> float:
     info = tcp_info(connection, _LAST_DATA.size)
     if len(info) < _LAST_DATA.size:
         return math.inf
-    milliseconds: int = min(_LAST_DATA.unpack(info))
+    segment_size, sent_ms, received_ms = _LAST_DATA.unpack(info)
+    # Linux always reports a segment size, so these zeros are a sandbox's and do not mean "now".
+    if segment_size == sent_ms == received_ms == 0:
+        return math.inf
+    milliseconds: int = min(sent_ms, received_ms)
     return milliseconds / 1000
 
 

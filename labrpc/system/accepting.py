@@ -16,6 +16,7 @@ _SEND_WITH_FIN: Final = int(getattr(socket, "MSG_MORE", 0)) | _DONT_WAIT
 _DRAIN_BYTES: Final = 64 * 1024
 _TCP_INFO: Final = Struct("=B 51x 2I")
 """The fields state, last_data_recv and last_ack_recv of Linux's `tcp_info`."""
+_UNREPORTED: Final = 0  # Linux has no such state, but a sandbox may leave the fields zeroed.
 _ESTABLISHED: Final = 1
 _CLOSE_WAIT: Final = 8
 
@@ -59,7 +60,7 @@ def has_peer_left(accepted: socket.SocketType, half_close_seconds: float = 0.0) 
             info = accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         except OSError:  # It is a Unix socket, or a sandbox rejects the call.
             return False
-    if len(info) < _TCP_INFO.size or info[0] == _ESTABLISHED:
+    if len(info) < _TCP_INFO.size or info[0] in (_ESTABLISHED, _UNREPORTED):
         return False
     state, data_age_ms, fin_age_ms = _TCP_INFO.unpack(info)
     return bool(state != _CLOSE_WAIT or data_age_ms - fin_age_ms >= 1000 * half_close_seconds)

@@ -87,11 +87,17 @@ def _is_tcp(connection: socket.socket) -> bool:
 def tcp_info(connection: socket.socket, size: int) -> bytes:
     """Return the first `size` bytes of Linux's `struct tcp_info`.
 
-    An old kernel returns fewer. Other systems have other layouts, so the result is empty there.
+    An old kernel returns fewer. Other systems have other layouts, so the result is empty there,
+    as it is in a sandbox that rejects the call. Other sandboxes leave some or all fields zeroed, so
+    callers must not take zeros alone for evidence.
     """
     info = b""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO") and _is_tcp(connection):
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
+        try:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
+        except OSError as error:
+            if error.errno == errno.EBADF:  # The socket has been closed.
+                raise
     return info
 
 
