@@ -366,6 +366,13 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
     print_result(request, {"growth": mode}, f"{mode}\n")
 
 
+class _Percent(BoundedInt):
+    """A percentage, such as `60` or `60%`."""
+
+    def parse(self, text: str) -> int:
+        return super().parse(text.removesuffix("%"))
+
+
 @click.command(
     epilog="""\b
 Examples:
@@ -373,7 +380,7 @@ Examples:
   shardkv ctl move-budget 60    # move data faster, at the cost of latency
 """
 )
-@click.argument("percent", required=False, type=BoundedInt(1, 100))
+@click.argument("percent", required=False, type=_Percent(1, 100))
 @dry_run_option("Show the current budgets")
 @cluster_options
 def move_budget(request: Request, percent: int | None, dry_run: bool) -> None:

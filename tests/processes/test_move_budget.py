@@ -29,7 +29,7 @@ def test_the_budget_is_set_shown_authorized_and_audited(tmp_path: Path) -> None:
         assert b"move budget" not in cluster.cli("status").out
 
         sixty = dict.fromkeys(cluster.nodes, 60)
-        assert ctl(cluster, "move-budget", "60") == "n1: 60%\nn2: 60%\nn3: 60%\n"
+        assert ctl(cluster, "move-budget", "60%") == "n1: 60%\nn2: 60%\nn3: 60%\n"
         assert json.loads(ctl(cluster, "move-budget", "--json")) == {"move_budget_percent": sixty}
         assert budgets(cluster) == http_nodes(cluster, "move_budget_percent") == sixty
 
