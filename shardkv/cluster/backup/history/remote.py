@@ -10,6 +10,7 @@ import io
 from collections.abc import Iterator
 from typing import IO, Any, Final
 
+from shardkv.cluster.backup.history.series_writer import TARGET_SECONDS
 from shardkv.cluster.backup.history.targets import NewFile
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.limits import MIB
@@ -17,6 +18,8 @@ from shardkv.settings.table import ConfigError
 
 PART_BYTES: Final = 32 * MIB
 """The size of an upload's parts. S3 allows 10,000, which limits a group's snapshot to 312 GiB."""
+SMALL_UPLOAD_BYTES: Final = 256 * 1024
+"""Uploads up to this size fit in s3fs's read timeout of 15 s, even on the slowest allowed link."""
 HEADER_BYTES: Final = 64 * 1024
 READ_BYTES: Final = 4 * MIB
 PREFETCH_SEGMENTS: Final = 10  # the size of the S3 client's connection pool
@@ -37,6 +40,13 @@ class RemoteTarget:
             options = {"use_listings_cache": False, "skip_instance_cache": True}
             s3_options = {"max_concurrency": 1} if url.startswith("s3") else {}
             self._files, root = url_to_fs(url, **options, **s3_options)
+            self._large_uploads = self._files
+            if url.startswith("s3"):
+                # The read timeout runs while a request's body is still being transmitted. Other
+                # requests keep the short one, so that they notice a dead connection quickly.
+                self._large_uploads, _ = url_to_fs(url, **options, **s3_options)
+                # Unlike an argument, this attribute leaves the user's `config_kwargs` in effect.
+                self._large_uploads.read_timeout = TARGET_SECONDS
         except ImportError as error:
             extra = "s3" if url.startswith("s3") else "fsspec"
             raise ConfigError(
@@ -78,7 +88,7 @@ class RemoteTarget:
         return self.open(series, name)
 
     def create(self, series: str, name: str) -> NewFile:
-        return _Upload(self._files, self._path(series, name))
+        return _Upload(self._files, self._large_uploads, self._path(series, name))
 
     def delete(self, series: str, name: str) -> None:
         with _as_os_error(path := self._path(series, name)):
@@ -98,8 +108,8 @@ class RemoteTarget:
 class _Upload:
     """A small file takes one request. A large one is uploaded in parts, and completed on commit."""
 
-    def __init__(self, files: Any, path: str) -> None:
-        self._files, self._path = files, path
+    def __init__(self, files: Any, large_uploads: Any, path: str) -> None:
+        self._files, self._large_uploads, self._path = files, large_uploads, path
         self._buffer = bytearray()
         self._stream: Any = None
 
@@ -107,7 +117,7 @@ class _Upload:
         with _as_os_error(self._path):
             self._buffer += data
             while len(self._buffer) >= PART_BYTES:  # Some servers require parts of one size.
-                self._stream = self._stream or self._files.open(
+                self._stream = self._stream or self._large_uploads.open(
                     self._path, "wb", block_size=PART_BYTES, autocommit=False
                 )
                 self._stream.write(self._buffer[:PART_BYTES])
@@ -116,7 +126,9 @@ class _Upload:
     def commit(self) -> None:
         with _as_os_error(self._path):
             if self._stream is None:
-                self._files.pipe_file(self._path, bytes(self._buffer))
+                is_small = len(self._buffer) <= SMALL_UPLOAD_BYTES
+                files = self._files if is_small else self._large_uploads
+                files.pipe_file(self._path, bytes(self._buffer))
             else:
                 self._stream.write(self._buffer)
                 self._stream.close()

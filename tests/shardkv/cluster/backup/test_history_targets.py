@@ -308,3 +308,22 @@ def test_ctrl_c_ends_an_extraction_whose_target_hangs(target: Target, tmp_path: 
 
     assert result.returncode == 3 and b"interrupted" in result.stderr, result.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["history"]
+
+
+@pytest.mark.parametrize("size", [0, 256 * 1024, 1024 * 1024, 3 * 1024 * 1024])
+def test_only_a_large_s3_upload_gets_a_long_read_timeout(size: int, monkeypatch) -> None:
+    timeouts = []
+
+    class TimedBucket(Bucket):
+        read_timeout = 15
+
+        def request(self) -> None:
+            timeouts.append(self.read_timeout)
+
+    monkeypatch.setattr(remote, "PART_BYTES", 2 * 1024 * 1024)
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda _, **options: (TimedBucket(**options), "b"))
+
+    put(RemoteTarget("s3://b"), SERIES, NAME, bytes(size))
+
+    seconds_on_slowest_link = size / (55 * 1024)
+    assert set(timeouts) == {15 if seconds_on_slowest_link < 15 else 600}
