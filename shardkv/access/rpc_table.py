@@ -173,6 +173,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ),
     backup.NEXT: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.CLOSE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.CLOCK: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.SETTINGS: Rpc(AccessRule.BACKUP, Startup.ANSWERED),
     backup.DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Empty),
     # Replica verification

@@ -11,11 +11,13 @@ from typing import Final
 
 import click
 
+from raft import file_checks
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.cli.backup_settings import fetch_settings, report
 from shardkv.cli.connection import connect_controller
+from shardkv.cli.failures import refused
 from shardkv.cli.hinted_writes import backup_warnings
 from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
@@ -51,6 +53,23 @@ EVERY_DEFAULT: Final = 10.0
 KEEP_DAYS_MAX: Final = 36_500
 ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_DIR")}
 """The arguments of each action."""
+COMMAND_WORDS: Final = frozenset(
+    {
+        *ACTIONS,
+        "check",
+        "delete",
+        "follow",
+        "help",
+        "info",
+        "ls",
+        "prune",
+        "restore",
+        "show",
+        "status",
+        "stop",
+    }
+)
+"""Words that are more likely meant as a command than as the name of a new backup."""
 
 
 @click.command(
@@ -130,7 +149,7 @@ def backup(
     complete, and only if --keep created them for the same cluster. Only intact backups count. If
     an old backup cannot be deleted, the command warns but exits with status 0, so that a scheduler
     does not repeat it. The run is then not recorded for monitoring, so the backup alerts fire
-    unless another backup succeeds.
+    unless another backup succeeds. `list` shows each backup's cluster and number of keys.
 
     With --follow, DIR holds a history: snapshots, the writes after them, and a point every few
     seconds. `list` shows its points, gaps and prefix deletes. `extract` turns a point into an
@@ -142,7 +161,7 @@ def backup(
     With `verify`, check the integrity of a backup, or replay a whole history. `verify`, `list` and
     `extract` do not need a cluster.
     """
-    action, places = _parse_words(words)
+    action, places = _parse_words(words, is_recurring=follow or keep is not None)
     is_remote = retention.is_url(places[0])
     is_upload = is_remote and not (action or follow)
     form = f"`{action}`" if action else "--follow" if follow else "a URL" if is_remote else ""
@@ -161,9 +180,10 @@ def backup(
     directory = PathType().convert(places[-1], None, None)
     if not form:
         _back_up_once(request, directory, rate, wait, keep)
-    elif action == "verify" and not (is_remote or retention.is_history(directory)):
-        retention.check_single_backup(directory)
-        _print_summary(request, directory, files.verify(directory, report)[0])
+    elif action == "verify" and not _is_history(places[0]):
+        _verify(request, directory)
+    elif action == "list" and not _is_history(places[0]) and retention.list_backups(directory):
+        _list_backups(request, directory)
     else:
         from shardkv.cli import backup_history  # Imported lazily because it loads LevelDB.
 
@@ -179,14 +199,24 @@ def backup(
             backup_history.verify(request, places[0])
 
 
-def _parse_words(words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+def _is_history(place: str) -> bool:
+    return retention.is_url(place) or retention.is_history(Path(place))
+
+
+def _parse_words(words: tuple[str, ...], *, is_recurring: bool) -> tuple[str, tuple[str, ...]]:
     """Return the action, or "" to take a backup, and its arguments."""
-    # Earlier versions had only `verify`, so a lone `list` or `extract` still names a directory.
-    has_action = words[0] == "verify" or (words[0] in ACTIONS and len(words) > 1)
+    forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
+    # Released versions took these words for directories, so a job that already has one continues.
+    is_command = len(words) == 1 and words[0] in COMMAND_WORDS
+    if is_command and not (is_recurring and file_checks.is_dir(Path(words[0]))):
+        raise click.UsageError(
+            f"expected {', '.join(forms)} or `shardkv restore DIR`; to back up to a directory "
+            f"named {words[0]}, write ./{words[0]}"
+        )
+    has_action = words[0] in ACTIONS and len(words) > 1
     action, places = (words[0], words[1:]) if has_action else ("", words)
     expected = ACTIONS.get(action, ("DIR",))
     if len(places) != len(expected) or not all(places):
-        forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
         count = "exactly one DIR" if len(expected) == 1 else "DIR and NEW_DIR"
         raise click.UsageError(f"expected {count}: `shardkv backup DIR`, {', '.join(forms)}")
     if action == "extract" and retention.is_url(places[1]):
@@ -196,6 +226,23 @@ def _parse_words(words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
             "a backup must be a directory; to write to a pipe, use `shardkv export '' -`"
         )
     return action, places
+
+
+def _verify(request: Request, directory: Path) -> None:
+    retention.check_single_backup(directory)
+    manifest, _ = files.verify(directory, report)
+    _print_summary(request, directory, manifest)
+
+
+def _list_backups(request: Request, directory: Path) -> None:
+    """Run `backup list` on a directory that `--keep` writes to."""
+    backups = retention.list_backups(directory)
+    if request.as_json:
+        print_json({"backups": [one._asdict() for one in backups]})
+    else:
+        sys.stdout.writelines(f"backup {one}\n" for one in backups)
+    if damaged := [one for one in backups if one.damage]:
+        raise refused(f"{len(damaged)} of {len(backups)} backups are unreadable")
 
 
 def _back_up_once(
@@ -238,14 +285,12 @@ async def _take_backup(
         # The backup is complete, so later problems are only warnings. A scheduler would retry a
         # failure, and each retry would replace one more old backup with a copy of the present.
         pruned = None if keep is None else await _prune(writer.directory, keep)
-        controller = cut.groups[CONTROLLER].contents.directory
-        nodes = dict.fromkeys(
-            (*conn.addresses, *filter(None, controller.client_addresses().values()))
-        )
         if pruned is not None and pruned.failed:
             why = "pruning failed; fix that, or the backup alerts will fire"
         else:
-            why = await report_completion(conn.transport, nodes)
+            registered = cut.groups[CONTROLLER].contents.directory.client_addresses().values()
+            nodes = [address for address in registered if address] or conn.addresses
+            why = await report_completion(conn.transport, nodes, time.time(), report)
         if why:
             report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned
@@ -280,7 +325,9 @@ def _print_summary(
     pruned: retention.PruneResult | None = None,
 ) -> None:
     total = sum(group.bytes for group in manifest.groups)
-    keys = sum(group.keys for group in manifest.groups)
+    keys = manifest.keys
+    for line in retention.unrelated_warnings(directory, manifest):
+        report(line)
     if request.as_json:
         print_json(
             {
@@ -356,7 +403,8 @@ Examples:
     "--above-version",
     type=BoundedInt(0, 2**56),
     metavar="VERSION",
-    help="Issue only versions higher than VERSION.",
+    help="Issue only versions higher than VERSION. Use it if this data was restored before, on "
+    "another machine or by another user.",
 )
 @base_port_option
 @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
@@ -381,7 +429,11 @@ def restore(
     """
     from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 
+    def progress(line: str) -> None:
+        click.echo(f"shardkv restore: {line}", err=True)
+
     retention.check_single_backup(directory)
+    manifest = files.read_manifest(directory)
     restored = restore_to(
         directory,
         data.absolute(),
@@ -392,11 +444,21 @@ def restore(
             base_port=base_port,
             above_version=above_version,
         ),
-        lambda line: click.echo(f"shardkv restore: {line}", err=True),
+        progress,
     )
+    progress(f"restored {manifest.keys} keys of cluster {manifest.cluster}, from {manifest.made}")
+    for line in retention.unrelated_warnings(directory, manifest):
+        progress(line)
     gids = sorted(GroupId(gid) for gid in restored.groups)
     if as_json:
-        print_json({"cluster": restored.cluster, "nodes": list(restored.nodes), "groups": gids})
+        print_json(
+            {
+                "cluster": restored.cluster,
+                "nodes": list(restored.nodes),
+                "groups": gids,
+                "keys": manifest.keys,
+            }
+        )
     else:
         sys.stdout.write(
             f"cluster {restored.cluster}: {len(restored.nodes)} nodes, {len(gids)} groups, "

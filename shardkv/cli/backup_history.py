@@ -89,15 +89,17 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
 def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> None:
     """Run `backup URL`, which writes a series with a single point."""
 
-    async def work() -> tuple[str, int]:
+    async def work() -> tuple[str, int, int | None]:
         async with _started(request, url, rate, None, keep_days) as follower:
-            return follower.current.name, await follower.take_one(wait)
+            writer = follower.current
+            point = await follower.take_one(wait)
+            return writer.name, point, writer.initial_keys
 
-    series, point = run(work())
+    series, point, keys = run(work())
     if request.as_json:
-        print_json({"series": series, "made": format_time(point), "exact": True})
+        print_json({"series": series, "made": format_time(point), "exact": True, "keys": keys})
     else:
-        sys.stdout.write(f"backup {series}: created {format_time(point)}\n")
+        sys.stdout.write(f"backup {series}: created {format_time(point)}, {keys} keys\n")
 
 
 @contextlib.asynccontextmanager
@@ -188,6 +190,7 @@ def _summary_fields(summary: Summary) -> dict[str, object]:
     return {
         "name": summary.name,
         "cluster": summary.cluster,
+        "initial_keys": summary.initial_keys,
         "points": [format_time(point) for point in summary.points],
         "gaps": [[format_time(before), format_time(after)] for before, after in summary.gaps],
         "deletes": deletes,
@@ -204,8 +207,8 @@ def _summary_lines(summaries: list[Summary]) -> Iterator[str]:
         needs_id = is_mixed or any(low <= point.time <= high for low, high in repeated)
         return f"point {format_time(point.time)}" + f" with ID {point.id}" * needs_id
 
-    for name, cluster, points, gaps, deletes, unlogged, damage in summaries:
-        yield f"series {name}, cluster {cluster or 'unknown'}"
+    for name, cluster, points, gaps, deletes, unlogged, damage, keys in summaries:
+        yield f"series {name}, cluster {cluster or 'unknown'}{catalog.initial_keys_clause(keys)}"
         if points:
             count = {0: "no gaps", 1: "1 gap"}.get(len(gaps), f"{len(gaps)} gaps")
             yield f"  points {format_time(points[0])} to {format_time(points[-1])}, {count}"
@@ -260,6 +263,7 @@ def _suggest(title: str, target: Target, place: str, to: Path, points: Sequence[
     lines = [
         f"\n  shardkv backup extract {shlex.join([_public(place), str(to), '--at', one.id])}"
         f"  # {format_time(one.time)}, cluster {one.series.cluster(target) or 'unknown'}"
+        f"{catalog.initial_keys_clause(one.series.initial_keys(target))}"
         for one in points
     ]
     if lines:
@@ -301,10 +305,11 @@ def verify(request: Request, place: str) -> None:
         async for one in replay.verify(target, history, _scratch_database):
             results.append(one)
             outcome = f"DAMAGED: {one.damage}" if one.damage else "verified"
+            keys = "" if one.keys is None else f"{one.keys} keys at the last point, "
             if not request.as_json:
                 sys.stdout.write(
                     f"series {one.name}: {one.points} points, {one.commands} commands replayed, "
-                    f"{one.comparisons} later snapshots matched, {outcome}\n"
+                    f"{one.comparisons} later snapshots matched, {keys}{outcome}\n"
                 )
         return results
 

@@ -358,11 +358,13 @@ async def _open_cluster(
 @contextlib.asynccontextmanager
 async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
     from shardkv.cluster.backup.reader import BackupReader
-    from shardkv.cluster.backup.retention import check_single_backup
+    from shardkv.cluster.backup.retention import check_single_backup, unrelated_warnings
 
     check_single_backup(directory)
     with BackupReader(directory) as backup:
         click.echo(f"shardkv export: reading the backup of {backup.manifest.made}", err=True)
+        for line in unrelated_warnings(directory, backup.manifest):
+            click.echo(f"shardkv export: {line}", err=True)
         yield backup, {}
 
 

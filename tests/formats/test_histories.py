@@ -13,7 +13,8 @@ import pytest
 from shardkv.cli import backup_history
 from shardkv.cli.failures import Failure
 from shardkv.cluster.backup import files
-from shardkv.cluster.backup.history import catalog
+from shardkv.cluster.backup.history import catalog, segments
+from shardkv.cluster.backup.history.targets import LocalTarget
 from shardkv.cluster.backup.history.times import format_time
 from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 from tests.formats.make_history import HERE, digests_of
@@ -60,6 +61,19 @@ def test_the_timeline_has_the_recorded_points_and_deletes(golden) -> None:
 
     assert {format_time(time) for one in summaries for time in one.points} == set(golden[1])
     assert any(one.deletes for one in summaries) and not any(one.damage for one in summaries)
+
+
+def test_the_golden_segment_with_a_number_of_keys_is_read_and_written(tmp_path: Path) -> None:
+    data = (HERE / "segment-1-initial-keys.bin").read_bytes()
+    path = tmp_path / "20270301T020000Z-0123abcd" / "00000002-20270301T020004Z.segment"
+    path.parent.mkdir()
+    path.write_bytes(data)
+    target = LocalTarget(tmp_path)
+
+    [series] = catalog.list_series(target)
+
+    assert series.initial_keys(target) == 12
+    assert segments.encode(series.header(target, 0), [])[0] == data
 
 
 def test_a_point_from_the_future_is_not_taken_for_the_newest(golden, tmp_path, monkeypatch) -> None:

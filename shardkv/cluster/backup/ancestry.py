@@ -3,6 +3,7 @@
 Only a restore writes the row. Replicas of every version copy it with their snapshots, unread.
 """
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raft.ports import Rows
@@ -26,3 +27,18 @@ def append(rows: Rows, parent: Ancestor) -> str:
     ancestors = [*decode(row), parent] if (row := rows.get(KEY)) else [parent]
     rows.put(KEY, pack_fields(ancestors))
     return ancestors[0].cluster
+
+
+def other_clusters(cluster: str, ancestors: Iterable[str], found: Iterable[str]) -> dict[str, str]:
+    """Return a warning, by ID, for each of the clusters in `found` that is another cluster.
+
+    This is the rule for scheduled and continuous backups alike. A cluster continues the backups of
+    those that it was restored from. Beside any other cluster's backups, the newest one may not have
+    the data that the operator wants, as when the nodes came back empty. The backup is still taken,
+    because the new cluster may be the one that matters.
+    """
+    return {
+        other: f"warning: this location also holds cluster {other}, from which cluster {cluster} "
+        "is not known to be restored"
+        for other in sorted(set(found) - {cluster, *ancestors})
+    }

@@ -1,10 +1,12 @@
 """The RPCs that record the time of a successful backup or point in the controller.
 
 A user with only the backup permission may not change the controller's state, so a node makes the
-change on its behalf. The node uses its own clock, so the caller cannot choose the time.
+change on its behalf. The node uses its own clock, so the caller cannot choose the time. The caller
+does choose the node, and prefers one whose clock agrees with those of the others.
 """
 
-from collections.abc import Callable, Iterable
+import asyncio
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -13,18 +15,20 @@ from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import record_backup_command
-from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.diagnosis.ask_nodes import CALL_SECONDS, call_node, try_call
 from shardkv.protocol.admin import BadAdmin, Empty, rpc_handler
-from shardkv.protocol.backup import DONE, POINT_DONE
+from shardkv.protocol.backup import CLOCK, DONE, POINT_DONE, NodeClock
 
 RECORD_SECONDS: Final = 5.0
 """How long a node waits for the controller. This outlasts an election."""
+SKEW_SECONDS_MAX: Final = 30
+"""A clock that is further from the median is wrong. The backup alerts tolerate smaller errors."""
 
 
 def serve_completions(
     transport: Transport, controller: ControllerClient, wall_clock: Callable[[], float]
 ) -> None:
-    """Register the handlers of `backup.done` and `backup.point_done`."""
+    """Register the handlers of `backup.clock`, `backup.done` and `backup.point_done`."""
 
     async def done(is_point: bool, _: Empty) -> Empty:
         command = partial(record_backup_command, seconds=int(wall_clock()), is_point=is_point)
@@ -34,14 +38,39 @@ def serve_completions(
             raise Refused("UNAVAILABLE", str(error)) from None
         return Empty()
 
+    async def clock(_: Empty) -> NodeClock:
+        return NodeClock(int(wall_clock()))
+
+    transport.serve(CLOCK, rpc_handler(Empty, clock))
     transport.serve(DONE, rpc_handler(Empty, partial(done, False)))
     transport.serve(POINT_DONE, rpc_handler(Empty, partial(done, True)))
 
 
-async def report_completion(transport: Transport, nodes: Iterable[str], method: str = DONE) -> str:
-    """Try the nodes in turn until one records a backup. Return why none did, or ""."""
+async def report_completion(
+    transport: Transport,
+    nodes: Collection[str],
+    now: float,
+    warn: Callable[[str], None],
+    method: str = DONE,
+) -> str:
+    """Try the nodes in turn until one records a backup. Return why none did, or "".
+
+    Args:
+        nodes: One address for each node, so that no clock counts twice.
+        now: The caller's time, which breaks a tie between the nodes' clocks.
+        warn: Called with a line for each node whose clock is wrong.
+    """
+    skews = await _clock_skews(transport, nodes, now)
+    wrong = [address for address, skew in skews.items() if skew > SKEW_SECONDS_MAX]
+    for address in wrong:
+        warn(
+            f"warning: the clock of the node at {address} differs from the others by more than "
+            f"{SKEW_SECONDS_MAX} s; synchronize it"
+        )
+    right = [address for address in skews if address not in wrong]
+    unknown = [address for address in nodes if address not in skews]
     why = ""
-    for address in nodes:
+    for address in (*right, *unknown, *wrong):
         try:
             await call_node(transport, address, method, Empty, seconds=RECORD_SECONDS + 1)
         except (RpcError, BadAdmin) as error:
@@ -50,3 +79,18 @@ async def report_completion(transport: Transport, nodes: Iterable[str], method: 
         else:
             return ""
     return why or "the nodes run an older version"
+
+
+async def _clock_skews(
+    transport: Transport, nodes: Collection[str], now: float
+) -> dict[str, float]:
+    """Return the distance of each node's clock from the median, for the nodes that report it."""
+    replies = await asyncio.gather(
+        *[try_call(transport, to, CLOCK, NodeClock, seconds=CALL_SECONDS) for to in nodes]
+    )
+    clocks = {to: reply for to, reply in zip(nodes, replies, strict=True) if reply is not None}
+    times: list[float] = [clock.seconds for clock in clocks.values()]
+    if len(times) % 2 == 0:
+        times.append(now)
+    median = sorted(times)[len(times) // 2]
+    return {to: abs(clock.seconds - median) for to, clock in clocks.items()}

@@ -269,6 +269,6 @@ class BackupCreator:
         sink.end(gid)
         contents = reader.contents
         self._progress(
-            f"group {gid}: {contents.rows} rows up to entry {opened.index}, from {opened.node}"
+            f"group {gid}: {contents.keys} keys up to entry {opened.index}, from {opened.node}"
         )
         return GroupCut(opened.uuid, source.last, opened.newest_term, source.nodes, contents)

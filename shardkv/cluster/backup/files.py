@@ -304,17 +304,10 @@ def verify(
     manifest = read_manifest(directory)
     contents = {}
     for group in manifest.groups:
-        reader = RowReader(GroupId(group.gid), EntryId(Index(group.index), Term(group.term)))
-        for chunk in read_chunks(directory, group):
-            if reader.complete:
-                raise BackupDamaged(f"{group.name}: unexpected data after the last chunk")
-            reader.add(chunk)
-        if not reader.complete:
-            raise BackupDamaged(f"{group.name}: the file ends before its last chunk")
-        found = contents[GroupId(group.gid)] = reader.contents
+        found = contents[GroupId(group.gid)] = read_group(directory, group).contents
         if (found.rows, found.keys, found.sessions) != (group.rows, group.keys, group.sessions):
             raise BackupDamaged(f"{group.name}: the row counts do not match the manifest")
-        progress(f"{group.name}: {group.bytes} bytes, {found.rows} rows, verified")
+        progress(f"{group.name}: {group.bytes} bytes, {found.keys} keys, verified")
     check_cut(contents)
     newest = contents[GroupId(0)].config
     if newest is not None and (newest.number, len(newest.shards)) != (
@@ -325,6 +318,18 @@ def verify(
             "the configuration in the manifest does not match the one in the backup's files"
         )
     return manifest, contents
+
+
+def read_group(directory: Path, group: GroupFile) -> RowReader:
+    """Verify one file, and return the reader that has consumed it. Raises BackupDamaged."""
+    reader = RowReader(GroupId(group.gid), EntryId(Index(group.index), Term(group.term)))
+    for chunk in read_chunks(directory, group):
+        if reader.complete:
+            raise BackupDamaged(f"{group.name}: unexpected data after the last chunk")
+        reader.add(chunk)
+    if not reader.complete:
+        raise BackupDamaged(f"{group.name}: the file ends before its last chunk")
+    return reader
 
 
 def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:

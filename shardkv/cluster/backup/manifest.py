@@ -70,6 +70,10 @@ class Manifest:
     exact: bool = False  # whether all groups are known to be from one instant
     highest_config: int = 0  # of all related clusters in the history that it was extracted from
 
+    @property
+    def keys(self) -> int:
+        return sum(group.keys for group in self.groups)
+
 
 def file_name(gid: int) -> str:
     return f"group-{gid}.rows"

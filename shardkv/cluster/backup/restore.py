@@ -362,7 +362,21 @@ def _populate_nodes(
                 rewrite,
             )
         )
-        progress(f"group {group.gid}: {group.rows} rows on {bootstrap.first_member.node}")
+        progress(f"group {group.gid}: {group.keys} keys on {bootstrap.first_member.node}")
+    if newest is not None:
+        progress(_describe_versions(newest.number, options))
+
+
+def _describe_versions(config: ConfigNumber, options: RestoreOptions) -> str:
+    """Say where versions start. No record here can rule out a restore on another machine."""
+    line = f"new versions and fencing tokens start above {epoch_start(config)}"
+    if options.above_version is not None:
+        return line
+    return (
+        f"{line}. If your applications have seen a higher version, as they may have after a "
+        "restore on another machine or by another user, versions can go down. In that case, delete "
+        "the new directory and restore again with --above-version and the highest version seen"
+    )
 
 
 def reserve_config(root: str, known: int, progress: Callable[[str], None]) -> int:

@@ -19,6 +19,7 @@ A backup is renamed before its files are deleted, so a crash never leaves an inc
 under a backup's name. The manifest is deleted last, so the next run can identify the remains.
 """
 
+import os
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -27,7 +28,7 @@ from typing import Final, NamedTuple
 
 from labrpc.system.durability import sync_directory
 from raft import file_checks
-from shardkv.cluster.backup import files
+from shardkv.cluster.backup import ancestry, files
 from shardkv.cluster.backup import manifest as manifests
 from shardkv.cluster.backup.history.segments import SERIES_NAME
 from shardkv.cluster.backup.manifest import Manifest
@@ -51,6 +52,21 @@ class PruneResult(NamedTuple):
     """A sentence for each directory that is named like a backup but is damaged or was modified."""
     failed: list[str]
     """A sentence for each backup that could not be read or deleted."""
+
+
+class ListedBackup(NamedTuple):
+    """A backup as its manifest describes it."""
+
+    name: str
+    cluster: str | None = None
+    made: str | None = None
+    keys: int | None = None
+    damage: str | None = None  # why the manifest is unreadable
+
+    def __str__(self) -> str:
+        if self.damage:
+            return f"{self.name}: unreadable: {self.damage}"
+        return f"{self.name}: cluster {self.cluster}, {self.keys} keys"
 
 
 def backup_name(now: float) -> str:
@@ -98,19 +114,63 @@ def check_single_backup(directory: Path) -> None:
         raise BackupDamaged("a backup at a URL must first be fetched with `shardkv backup extract`")
     if not file_checks.is_dir(directory) or file_checks.exists(directory / manifests.NAME):
         return
-    found = [path for path in _newest_first(directory) if path.suffix != DELETING]
-    if found:
-        names = ", ".join(path.name for path in found[:LISTED_MAX])
+    if found := list_backups(directory):
+        names = ", ".join(backup.name for backup in found[::-1][:LISTED_MAX])
         more = f" and {len(found) - LISTED_MAX} more" if len(found) > LISTED_MAX else ""
+        newest = _newest_of_each_cluster(found).values()
+        choices = ""
+        if len(newest) > 1:
+            choices = ". Several clusters were backed up here. The newest backup of each is "
+            choices += "; ".join(map(str, newest))
         raise BackupDamaged(
             f"{quoted(directory)} is a directory of backups; specify one of those inside it "
-            f"(newest first): {names}{more}"
+            f"(newest first): {names}{more}{choices}"
         )
     if is_history(directory):
         raise BackupDamaged(
             f"{quoted(directory)} is the history of a continuous backup; first turn one of "
             "its points into a backup with `shardkv backup extract`"
         )
+
+
+def list_backups(parent: Path) -> list[ListedBackup]:
+    """Return the timestamped backups in a directory, oldest first. Only manifests are read."""
+    if not file_checks.is_dir(parent):
+        return []
+    found = []
+    for path in reversed(_newest_first(parent)):
+        if path.suffix == DELETING:
+            continue
+        try:
+            manifest = files.read_manifest(path)
+        except (BackupDamaged, OSError) as error:
+            found.append(ListedBackup(path.name, damage=str(error)))
+        else:
+            found.append(ListedBackup(path.name, manifest.cluster, manifest.made, manifest.keys))
+    return found
+
+
+def _newest_of_each_cluster(backups: list[ListedBackup]) -> dict[str, ListedBackup]:
+    return {backup.cluster: backup for backup in backups if backup.cluster}
+
+
+def unrelated_warnings(backup: Path, manifest: Manifest) -> list[str]:
+    """Return a warning for each other cluster whose backups are beside a timestamped backup."""
+    backup = Path(os.path.realpath(backup))
+    if not _NAME.fullmatch(backup.name):
+        return []
+    try:
+        newest = _newest_of_each_cluster(list_backups(backup.parent))
+        ancestors = files.read_group(backup, manifest.groups[0]).ancestors
+    except (BackupDamaged, OSError) as error:
+        return [f"warning: cannot check for backups of other clusters: {error}"]
+    others = ancestry.other_clusters(manifest.cluster, [one.cluster for one in ancestors], newest)
+    return [
+        f"{line}. The other cluster's newest backup, {newest[other].name}, has "
+        f"{newest[other].keys} keys, and this one has {manifest.keys}. If you need that data, "
+        "restore that backup; otherwise move the other cluster's backups elsewhere"
+        for other, line in others.items()
+    ]
 
 
 def prune(newest: Path, keep: int) -> PruneResult:

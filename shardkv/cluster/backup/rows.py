@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, cast
 
 from raft.disk.state_snapshots import StagedSnapshot
 from raft.errors import BadChunk
-from raft.ports import Disk, Write
+from raft.ports import Disk, Reader, Write
 from raft.types import EntryId, GroupId, NodeId, SnapshotMeta
 from shardctrler.codec import (
     BadConfig,
@@ -39,6 +39,7 @@ from shardkv.group.statemachine.rows import (
     RECORDS,
     SESSIONS,
     RowDamaged,
+    after_prefix,
     decode_config_row,
     decode_record,
     generation_prefix,
@@ -159,6 +160,17 @@ class RowReader:
             self._keys += kind == DATA
             self._sessions += kind == SESSIONS and any(rest)
             self._prepared += kind == PARTS
+
+
+def count_keys(rows: Reader) -> int:
+    """Return the number of client keys in the shards that a data group serves."""
+    count = 0
+    for key, row in rows.range(*RECORDS):
+        record = decode_record(key, row)
+        if record.phase is Phase.SERVING:
+            prefix = generation_prefix(record_shard(key), record.generation)
+            count += sum(1 for _ in rows.range(prefix + DATA, prefix + after_prefix(DATA)))
+    return count
 
 
 def check_cut(contents: dict[GroupId, GroupSummary]) -> None:

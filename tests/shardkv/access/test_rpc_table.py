@@ -63,6 +63,7 @@ admin.status         USER     ANSWERED
 admin.storage        USER     ANSWERED
 admin.transfer       OPERATE  DEFERRED      audited
 admin.troubles       OPERATE  ANSWERED
+backup.clock         BACKUP   DEFERRED
 backup.close         BACKUP   DEFERRED
 backup.done          BACKUP   DEFERRED      audited
 backup.hold          BACKUP   DEFERRED

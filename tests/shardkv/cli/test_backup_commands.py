@@ -150,6 +150,7 @@ def test_a_restart_continues_a_series_only_under_a_lock(cli: SimulatedCli, place
 
     history = listed(cli)
     assert len(history) == count and all(series["points"] for series in history)
+    assert [series["initial_keys"] for series in history] == [12] * count
     if count == 1:
         [gap] = history[0]["gaps"]
         assert tuple(gap) in pairwise(history[0]["points"])

@@ -13,6 +13,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from shardkv.client.range_delete import FIRST_STEP_KEYS
+from shardkv.cluster.backup.ancestry import other_clusters
 from shardkv.cluster.backup.history import segments
 from shardkv.cluster.backup.history.segments import SERIES_NAME, Header, RangeDelete, SegmentName
 from shardkv.cluster.backup.history.series_writer import decode_page, range_deletes
@@ -73,6 +74,10 @@ class Series(NamedTuple):
         """Return the IDs of the series' cluster and its ancestors, or [] if they are unreadable."""
         header = self.last_header(target)
         return [header.cluster, *[one.cluster for one in header.ancestors]] if header else []
+
+    def initial_keys(self, target: Target) -> int | None:
+        header = self.last_header(target)
+        return header.initial_keys if header else None
 
     def cluster(self, target: Target) -> str | None:
         """Return the ID of the cluster that wrote the series, or None if that cannot be read."""
@@ -151,12 +156,14 @@ def _order(target: Target, a: Point, b: Point) -> int:
 def unrelated_warnings(target: Target, cluster: str) -> list[str]:
     """Return a warning for each cluster in the history that `cluster` was not restored from."""
     lineages = [ids for series in list_series(target) if (ids := series.lineage(target))]
-    related = {cluster}.union(*[ids for ids in lineages if ids[0] == cluster])
-    return [
-        f"warning: this history also holds cluster {other}, from which cluster {cluster} is not "
-        "known to be restored; `backup extract` will ask which one you want"
-        for other in sorted({ids[0] for ids in lineages} - related)
-    ]
+    ancestors = [ancestor for ids in lineages if ids[0] == cluster for ancestor in ids[1:]]
+    others = other_clusters(cluster, ancestors, [ids[0] for ids in lineages])
+    return [f"{line}; `backup extract` will ask which one you want" for line in others.values()]
+
+
+def initial_keys_clause(keys: int | None) -> str:
+    """Return the end of a line about a series, or "" if its number of keys was not recorded."""
+    return "" if keys is None else f", {keys} keys at the start of the series"
 
 
 def highest_config(target: Target, history: Sequence[Series], series: Series) -> int:
@@ -175,6 +182,7 @@ class Summary(NamedTuple):
     deletes: list[tuple[RangeDelete, Point]]  # each with the last point before it
     unlogged: list[Point]  # the points after which log entries, and thus deletes, may be missing
     damage: str  # what hides the later points, or ""
+    initial_keys: int | None
 
 
 def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
@@ -188,7 +196,8 @@ def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
     pairs = zip(firsts, lineages := [one.lineage(target) for one in history], strict=True)
     for first, ids in sorted(pairs, key=lambda p: (len(p[1]), lineages.index(p[1]), order(p[0]))):
         series, every, ancestors = first.series, 0.0, ids[1:]
-        summary = Summary(series.name, series.cluster(target), [], [], [], [], "")
+        keys = series.initial_keys(target)
+        summary = Summary(series.name, series.cluster(target), [], [], [], [], "", keys)
         last = reached = newest.get(summary.cluster)
         if last is None:  # A restored cluster ran for a while before its first snapshot.
             summary.unlogged.extend([newest[one] for one in ancestors if one in newest][-1:])

@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from labrpc.errors import RpcError
@@ -68,6 +68,7 @@ class Follower:
         self._reported = self._last_failure = ""
         self._next_point = self._next_segment = self._next_record = self._loop.time()
         self._next_series = math.inf
+        self._report_once = cache(env.report)
         self._failure_count = 0
         self._has_pruning_failed = False
         self._unannounced: str | None = None  # the series whose first point is awaited
@@ -224,7 +225,8 @@ class Follower:
             self._unannounced = None
             if len(self._writers) == 1:
                 self._in_background("list", self._scan("list", catalog.unrelated_warnings))
-            self._env.report(f"series {newest.name} has a point at {format_time(time)}")
+            keys = catalog.initial_keys_clause(newest.initial_keys)
+            self._env.report(f"series {newest.name} has a point at {format_time(time)}{keys}")
             for finished in self._writers[:-1]:
                 self._writers.remove(finished)
                 await finished.close()
@@ -370,6 +372,7 @@ class Follower:
     async def _record(self, method: str) -> None:
         if not await self._is_intact():
             return
-        transport = self._env.cluster.transport
-        if why := await report_completion(transport, self._responding_nodes(), method):
+        transport, now = self._env.cluster.transport, self._env.wall_clock()
+        nodes = self._responding_nodes()
+        if why := await report_completion(transport, nodes, now, self._report_once, method):
             self._env.report(f"warning: the time was not recorded for monitoring: {why}")

@@ -26,7 +26,7 @@ from shardkv.cluster.backup.history.series_writer import decode_page
 from shardkv.cluster.backup.history.targets import Target
 from shardkv.cluster.backup.history.times import format_time
 from shardkv.cluster.backup.manifest import UnknownBackupFormat
-from shardkv.cluster.backup.rows import BackupDamaged
+from shardkv.cluster.backup.rows import BackupDamaged, count_keys
 from shardkv.cluster.backup.settling import ALL_ROWS, settle
 from shardkv.group.statemachine.digests import Digest, digests
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -241,6 +241,7 @@ class SeriesVerification(NamedTuple):
     commands: int
     comparisons: int  # with the snapshots of later series
     damage: str
+    keys: int | None  # at the last point, if the replay reached it
 
 
 async def verify(
@@ -253,13 +254,17 @@ async def verify(
     for series in reversed(history):
         async with scratch() as disk:
             replay, points, damage = Replay(target, series, disk, known), 0, ""
-            expected = len(series.points)
+            expected, keys = len(series.points), None
             try:
                 async with aclosing(replay.run(len(series.segments))) as reached:
                     async for segment in reached:
                         points += 1
                         if points == expected:
-                            replay.settled(segment.header)
+                            groups = replay.settled(segment.header)
+                            del groups[CONTROLLER]
+                            keys = sum(map(count_keys, groups.values()))
             except BackupDamaged as error:
                 damage = str(error)
-        yield SeriesVerification(series.name, points, replay.commands, replay.comparisons, damage)
+        yield SeriesVerification(
+            series.name, points, replay.commands, replay.comparisons, damage, keys
+        )

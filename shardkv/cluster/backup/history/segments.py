@@ -138,6 +138,7 @@ class Header(NamedTuple):
     body_sha256: str = ""
     ancestors: tuple[Ancestor, ...] = ()  # known once the controller's snapshot is complete
     config: int = 0  # the cluster's configuration number at the series' latest point
+    initial_keys: int | None = None  # in the snapshots of the series' first point; for display only
 
 
 def encode(header: Header, pages: Sequence[Page]) -> tuple[bytes, str]:
@@ -194,7 +195,8 @@ def _read_header(file: IO[bytes], path: str) -> tuple[Header, str]:
 
 def _parse_header(fields: dict[str, Any]) -> Header:
     """Convert a header's JSON. Unknown fields are ignored, so that later versions can add some."""
-    fields = {"ancestors": (), "config": 0, **fields}  # 0.6.0 did not write them.
+    # 0.6.0 wrote none of these, and 0.7.0 did not write `initial_keys`.
+    fields = {"ancestors": (), "config": 0, "initial_keys": None, **fields}
     header = Header(*[fields[name] for name in Header._fields])
     point = None
     if fields["point"] is not None:

@@ -117,6 +117,7 @@ class _Log:
     fetched: EntryId
     durable: int  # the index up to which the target has it
     has_snapshot: bool
+    snapshot_keys: int = 0  # known only if this process copied the snapshot
 
 
 class SeriesWriter:
@@ -140,6 +141,8 @@ class SeriesWriter:
         self.is_damaged = False
         self.files: dict[str, int] = {}  # those that the target must have, with their sizes
         self.ancestors = last.header.ancestors if last else ()
+        self.initial_keys = last.header.initial_keys if last else None
+        self._is_continued = last is not None
         self.log_bytes = last.header.log_bytes if last else 0
         self.snapshot_bytes = last.header.snapshot_bytes if last else 0
         self._config = last.header.config if last else 0
@@ -234,6 +237,7 @@ class SeriesWriter:
             with suppress(TimeoutError):
                 await offload(file.discard, DISCARD_SECONDS)
         self.files[name] = size
+        log.snapshot_keys = reader.contents.keys
         self.ancestors = reader.ancestors or self.ancestors
         return Snapshot(name, size, digest.hexdigest())
 
@@ -345,6 +349,8 @@ class SeriesWriter:
             for gid, (_, status) in sorted(point.leaders.items())
         )
         self._config = max(self._config, survey.view.config.number)
+        if self.initial_keys is None and not self._is_continued:
+            self.initial_keys = sum(self._logs[gid].snapshot_keys for gid in point.leaders)
         saved = None if settings is None else dict(settings)
         await self.write_segment(time, PointInfo(members, len(survey.view.directory.nodes), saved))
 
@@ -378,6 +384,7 @@ class SeriesWriter:
             point=point,
             ancestors=self.ancestors,
             config=self._config,
+            initial_keys=self.initial_keys,
             log_bytes=self.log_bytes,
             snapshot_bytes=self.snapshot_bytes,
         )
