@@ -210,8 +210,8 @@ def _parse_words(words: tuple[str, ...], *, is_recurring: bool) -> tuple[str, tu
     is_command = len(words) == 1 and words[0] in COMMAND_WORDS
     if is_command and not (is_recurring and file_checks.is_dir(Path(words[0]))):
         raise click.UsageError(
-            f"expected {', '.join(forms)} or `shardkv restore DIR`; to back up to a directory "
-            f"named {words[0]}, write ./{words[0]}"
+            f"expected {', '.join(forms)} or `shardkv restore DIR --data NEW_DIR`; to back up to "
+            f"a directory named {words[0]}, write ./{words[0]}"
         )
     has_action = words[0] in ACTIONS and len(words) > 1
     action, places = (words[0], words[1:]) if has_action else ("", words)

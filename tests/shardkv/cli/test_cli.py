@@ -323,7 +323,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str], arguments: list[
         pytest.param(["batch", "k", "v", "--if-version", "l", "1"], "the batch does not write",
                      id="a condition of another key"),
         pytest.param(["batch", "k", "-", "l", "-"], "only one value can be read", id="stdin twice"),
-        pytest.param(["backup", "verify"], "expected exactly one DIR", id="verify what"),
+        pytest.param(["backup", "verify"], "backup verify DIR", id="verify what"),
         pytest.param(["backup", "verify", ""], "expected exactly one DIR",
                      id="verify an unset variable"),
         pytest.param(["top", "--interval", "0"], "must be a number of seconds", id="top at once"),
