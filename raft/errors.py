@@ -18,9 +18,13 @@ RaftError
 └── StorageFailed       a write, fsync or read failed; the handle is unusable and the process exits
 """
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from raft.types import Index, Member
+
+# Wire format: other nodes and the CLI compare a replica's stop reason with this text.
+LOST_DATA: Final = "it lost acknowledged log entries, as when an old copy of its disk is restored"
+"""The stop reason of a fenced replica (rule 5 in `raft/host/replica.py`)."""
 
 
 class RaftError(Exception):

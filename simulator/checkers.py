@@ -35,7 +35,8 @@ Each check is O(1) or linear in the new data, so all of them can run in every si
 import asyncio
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import pairwise, product
@@ -76,7 +77,7 @@ from raft.disk.records import (
     index_of,
 )
 from raft.disk.state_rows import PROGRESS, decode_progress
-from raft.errors import DataUnusable
+from raft.errors import LOST_DATA, DataUnusable
 from raft.host.envelope import Envelope
 from raft.host.replica import Replica
 from raft.host.sender import Sender
@@ -377,6 +378,16 @@ class RaftInvariants:
             self.lost[replica] = self._durable[name]
         self._durable[name] = _Durable()
         self._last_members.pop(name, None)
+
+    def remember_disk(self, name: str) -> Callable[[], None]:
+        """Return a callback that records a rollback of the node's disk to its present state."""
+        image = deepcopy(self._durable[name])
+
+        def on_rolled_back() -> None:
+            self.on_disk_lost(name)
+            self._durable[name] = deepcopy(image)
+
+        return on_rolled_back
 
     def dropped(self, name: str) -> None:
         """Record that a replica was deleted after its removal from the group."""
@@ -680,7 +691,8 @@ class RaftInvariants:
         if life is None:
             return
         if life.replica.stop_reason is not None:
-            if not self.superseded:
+            is_fenced = life.replica.stop_reason == LOST_DATA and life.replica.id in self.lost
+            if not (self.superseded or is_fenced):
                 self._fail("H1", f"{node} stopped: {life.replica.stop_reason}")
             self._running.pop(node)
             return

@@ -479,6 +479,19 @@ class SimNode:
         self._cluster.observer.trace(f"{self.name} loses its disk")
         self._created = False
 
+    def snapshot_disk(self) -> Callable[[], None]:
+        """Copy the disk, and return a function that restores the copy once the node has stopped."""
+        image = self.drive.image()
+        callbacks = [one.remember_disk(str(self.name)) for one in self._cluster.watchers.values()]
+
+        def roll_back() -> None:
+            self.drive.restore(image)
+            for on_rolled_back in callbacks:
+                on_rolled_back()
+            self._cluster.observer.trace(f"{self.name} is rolled back")
+
+        return roll_back
+
     # Creating and deleting replicas
 
     async def create_replica(self, record: ReplicaRecord) -> bool:

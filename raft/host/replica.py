@@ -13,6 +13,11 @@ These ordering rules keep the replica safe wherever the process crashes:
    writes are stored atomically with the applied index and the membership.
 4. A failed save terminates the process (see `Disk`). An exception in a group's core or state
    machine stops only that replica, and `stop_reason` gives the reason.
+5. A replica that learns that it has lost acknowledged entries is *fenced*: it stops, and stays
+   stopped after a restart. Its vote could otherwise elect a leader that lacks those entries. The
+   proof is a heartbeat whose commit index is past the end of the log, because a leader caps that
+   index at what this replica has acknowledged, and committed entries are never truncated. If the
+   process crashes before the fence is durable, that leader's next heartbeat repeats the proof.
 
 The core keeps running while saves are in flight. The driver uses event loop callbacks and creates
 no task per operation.
@@ -42,7 +47,7 @@ from raft.core.messages import (
 )
 from raft.core.ready import EMPTY_READY, Ready
 from raft.disk.log_store import LogStore, ReplicaRecord
-from raft.errors import NotLeader, ReplicaStopped, StopReplica
+from raft.errors import LOST_DATA, NotLeader, ReplicaStopped, StopReplica
 from raft.host.envelope import Envelope
 from raft.host.quiescence import QuiescentRaft
 from raft.host.read_barriers import ReadBarriers
@@ -193,6 +198,8 @@ class Replica:
             machine.reload(store.reader)
         except StopReplica as error:  # this version cannot use the stored state
             self._stop_on_error(error)
+        if log_store.is_fenced(self.gid):
+            self.stop(LOST_DATA)
 
     # Status
 
@@ -426,6 +433,9 @@ class Replica:
         """
         reply = None if self._is_saving_hard_state else self.core.try_idle_heartbeat(heartbeat, now)
         if reply is None:
+            if heartbeat.commit > self.core.log.last.index and self._installing is None:
+                self._fence(heartbeat.commit)
+                return
             self.core.step(heartbeat, now)
         else:
             traces = () if self._tracer is None else self._tracer.on_send(reply)
@@ -435,6 +445,17 @@ class Replica:
             reads.refresh_staleness(now)
         if reply is None or heartbeat.urgent or reads.in_flight:
             self._wake(self)
+
+    def _fence(self, acknowledged: Index) -> None:
+        """Stop this replica permanently (rule 5)."""
+        log.error(
+            "group %d: stopping replica %d: %s; its log ends at entry %d instead of %d or later",
+            self.gid, self.id, LOST_DATA, self.core.log.last.index, acknowledged,
+        )  # fmt: skip
+        self.stop(LOST_DATA)
+        saved = self._log_store.fence_replica(self.gid)
+        saved.add_done_callback(partial(self._on_saved, (), None))
+        self._wake(self)
 
     def on_peer_down(self, address: str) -> None:
         """Start an early election if the process at `address`, which is down, was the leader."""

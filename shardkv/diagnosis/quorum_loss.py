@@ -11,14 +11,20 @@ reported and on which nodes did not respond:
 - If enough voters respond but none leads, an election is in progress or they cannot reach each
   other.
 - A node with an unknown address was not queried, so it is not reported as unresponsive.
+- A node that rejects the client is running, so the advice is never to start it.
+- Recovery can lose writes. It is advised only if the voters that may still have their data are too
+  few for a quorum, and its final command is given only if no node is unaccounted for.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from labrpc.errors import Refused, RpcError
+from raft.errors import LOST_DATA
 from shardctrler.types import CONTROLLER
-from shardkv.protocol.admin import MemberStatus, ReplicaStatus, Statuses, leader_of
+from shardkv.protocol.admin import NO_USER_TABLE, MemberStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import group_name, shown
 
 NAMED_MAX: Final = 5
@@ -31,7 +37,10 @@ class VoterState(Enum):
 
     RUNNING = "runs"
     STARTING = "starts"  # its node reports that it is starting
-    STOPPED = "stopped"  # its node responds, but the replica is stopped or missing
+    STOPPED = "stopped"  # its node responds, but the replica has stopped
+    LOST = "lost"  # its node responds, but the replica is missing or was rolled back
+    NO_USERS = "no users"  # its node admits no client, as after a start with an empty directory
+    REJECTING = "rejects"  # its node rejects this client for another reason
     UNRESPONSIVE = "silent"  # its node was queried and did not respond
     NOT_QUERIED = "unasked"  # its node's address is unknown
 
@@ -43,6 +52,8 @@ class Outage(NamedTuple):
     leader: str  # the leader that other replicas report; "" if none
     # the voter set furthest from a quorum; () if unknown
     voters: tuple[tuple[str, VoterState], ...]
+    cluster: bytes = b""
+    absent: tuple[str, ...] = ()  # the cluster's nodes whose replicas are unknown
 
     @property
     def quorum(self) -> int:
@@ -52,14 +63,25 @@ class Outage(NamedTuple):
         """Return the nodes of the voters that are in one of these states."""
         return [node for node, state in self.voters if state in states]
 
+    @property
+    def needs_recovery(self) -> bool:
+        """Whether so many voters have lost their data that the others cannot form a quorum."""
+        lost = self.nodes(VoterState.LOST, VoterState.NO_USERS)
+        return bool(lost) and not self.leader and len(self.voters) - len(lost) < self.quorum
 
-def find_outages(seen: Statuses, members: Mapping[int, Sequence[str]]) -> tuple[Outage, ...]:
+
+def find_outages(
+    seen: Statuses,
+    members: Mapping[int, Sequence[str]],
+    errors: Mapping[str, RpcError] = MappingProxyType({}),
+) -> tuple[Outage, ...]:
     """Return all groups that have no responding leader.
 
     Args:
         seen: The status of each node, or None if it was queried and did not respond.
         members: The last known nodes of each group, from any node or file. They are used for groups
             with no responding replica.
+        errors: Why each node without a status returned none, if known.
     """
     replicas = [
         replica
@@ -68,10 +90,30 @@ def find_outages(seen: Statuses, members: Mapping[int, Sequence[str]]) -> tuple[
         for replica in status.replicas
         if not replica.superseded
     ]
-    return tuple(
+    outages = [
         _outage(gid, seen, [one for one in replicas if one.gid == gid], members.get(gid, ()))
         for gid in sorted({one.gid for one in replicas} | members.keys())
         if leader_of(gid, seen) is None
+    ]
+    return tuple(_with_node_details(outage, seen, errors) for outage in outages)
+
+
+def _with_node_details(outage: Outage, seen: Statuses, errors: Mapping[str, RpcError]) -> Outage:
+    """Tell the nodes that reject this client from those that are down."""
+    rejecting = {
+        node: VoterState.NO_USERS if error.message == NO_USER_TABLE else VoterState.REJECTING
+        for node, error in errors.items()
+        if isinstance(error, Refused)
+    }
+    return outage._replace(
+        voters=tuple((node, rejecting.get(node, state)) for node, state in outage.voters),
+        cluster=max((status.cluster for status in seen.values() if status), default=b""),
+        absent=tuple(
+            node
+            for node, status in seen.items()
+            if (status is None or status.state != "running")
+            and rejecting.get(node) is not VoterState.NO_USERS
+        ),
     )
 
 
@@ -82,7 +124,7 @@ def _outage(
         (r for r in found if r.leader and not r.stopped), key=lambda r: r.term, default=None
     )
     if not found:
-        voters = tuple((node, _state_from_node(node, seen)) for node in members)
+        voters = tuple((node, _state_from_node(node, gid, seen)) for node in members)
         return Outage(gid, "", voters)
     newest = max(found, key=lambda replica: (replica.membership_at, replica.last))
     both = [
@@ -106,24 +148,30 @@ def _voter_states(
 ) -> tuple[tuple[str, VoterState], ...]:
     found = []
     for member in voters:
-        state = _state_from_node(member.node, seen)
+        state = _state_from_node(member.node, group.gid, seen)
         status = seen.get(member.node)
         if state is VoterState.STOPPED and status is not None:
             own = status.replica(group.gid)
             if own is not None and own.uuid == group.uuid and not own.stopped:
-                state = VoterState.RUNNING
+                # A new learner cannot vote in place of the voter that its node has lost.
+                state = VoterState.RUNNING if own.replica == member.replica else VoterState.LOST
         found.append((member.node, state))
     return tuple(found)
 
 
-def _state_from_node(node: str, seen: Statuses) -> VoterState:
+def _state_from_node(node: str, gid: int, seen: Statuses) -> VoterState:
     """Return the state of a voter, assuming that its node has no running replica."""
     if node not in seen:
         return VoterState.NOT_QUERIED
     status = seen[node]
     if status is None:
         return VoterState.UNRESPONSIVE
-    return VoterState.STARTING if status.state == "starting" else VoterState.STOPPED
+    if status.state == "starting":
+        return VoterState.STARTING
+    replica = status.replica(gid)
+    if status.state == "running" and (replica is None or replica.stopped == LOST_DATA):
+        return VoterState.LOST
+    return VoterState.STOPPED
 
 
 def describe_outages(
@@ -139,8 +187,34 @@ def describe_outages(
     for outage in found:
         by_message.setdefault(_describe_outage(outage, commands), []).append(outage.gid)
     if len(by_message) == 1 and set(groups) <= {outage.gid for outage in found}:
-        return next(iter(by_message))
-    return "; ".join(f"{_group_names(gids)}: {text}" for text, gids in by_message.items())
+        causes = next(iter(by_message))
+    else:
+        causes = "; ".join(f"{_group_names(gids)}: {text}" for text, gids in by_message.items())
+    if lost := [outage for outage in found if outage.needs_recovery]:
+        return f"{causes}; {_recovery_advice(lost)}"
+    return causes
+
+
+def _recovery_advice(outages: Sequence[Outage]) -> str:
+    """Return the commands that recover these groups. The controller, if lost, comes first."""
+    first = outages[0]
+    advice = "if the current data directories still exist, restart the nodes with them; otherwise, "
+    if first.absent:
+        advice += f"bring back {join_names(first.absent, 'and')} if possible, and then "
+    steps = []
+    for outage in outages[:COMMANDS_MAX]:
+        step = f"`shardkv ctl recover plan {outage.gid}`"
+        is_known = not (outage.absent or outage.nodes(VoterState.NOT_QUERIED))
+        if is_known and outage.nodes(VoterState.RUNNING):
+            nodes = ",".join(shown(node) for node, _ in outage.voters)
+            step += (
+                f" and `shardkv ctl recover apply {outage.gid} --cluster {outage.cluster.hex()} "
+                f"--nodes {nodes}`"
+            )
+        steps.append(step)
+    if len(outages) > COMMANDS_MAX:
+        steps.append("`shardkv status` for the remaining groups")
+    return f"{advice}recover, which can lose recent writes: run {', then '.join(steps)}"
 
 
 def describe_no_response(nodes: int, command: str) -> str:
@@ -204,14 +278,29 @@ def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
         advice.append(
             f"{join_names(starting, 'and')} {'is' if len(starting) == 1 else 'are'} starting"
         )
-    if silent and len(starting) < missing:
+    advice += _describe_running_nodes(outage)
+    if silent and len(starting) < missing and not outage.needs_recovery:
         advice.append(_start_advice(silent, missing - len(starting), commands))
-    if len(starting) + len(silent) < missing:
+    if stopped and len(starting) + len(silent) < missing:
         advice.append(
             f"the replica on {join_names(stopped, 'and')} is not running (see `shardkv status` "
             "for the reason)"
         )
     return f"{count}, but a quorum needs {outage.quorum}: {'; '.join(advice)}"
+
+
+def _describe_running_nodes(outage: Outage) -> list[str]:
+    """Describe the voters whose node runs, but has lost their data or does not report on them."""
+    conditions = {
+        VoterState.LOST: "with missing or rolled-back data",
+        VoterState.NO_USERS: "without the user table, as after the loss of a data directory",
+        VoterState.REJECTING: "but rejecting this client",
+    }
+    return [
+        f"{join_names(nodes, 'and')} {'is' if len(nodes) == 1 else 'are'} running {condition}"
+        for state, condition in conditions.items()
+        if (nodes := outage.nodes(state))
+    ]
 
 
 def _start_advice(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:

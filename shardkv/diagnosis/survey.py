@@ -10,14 +10,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labrpc.errors import RpcError, Unknown, Unreachable
+from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.diagnosis.ask_nodes import call_node, fetch_newest_view
 from shardkv.diagnosis.quorum_loss import Outage, describe_outages, find_outages
 from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, NodeStatus, Statuses
+from shardkv.protocol.admin import NO_USER_TABLE, BadAdmin, NodeStatus, Statuses
 from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocation, NodeLocations
 
 STATUS_SECONDS: Final = 1.0
@@ -46,7 +46,7 @@ class Survey(NamedTuple):
     @property
     def outages(self) -> tuple[Outage, ...]:
         """The groups that have no leader, or whose leader does not respond to this client."""
-        return find_outages(self.seen, members_of(self.view))
+        return find_outages(self.seen, members_of(self.view), self.silent)
 
     @property
     def commands(self) -> dict[str, str]:
@@ -131,7 +131,9 @@ def build_survey(
         # also have been queried at two addresses, such as `localhost` and 127.0.0.1.
         name = names.get(address, "" if names else address)
         if name and name not in up:
-            silent[name] = error
+            # The transport reports this rejection like a failure to connect, but the node runs.
+            has_no_users = NO_USER_TABLE in str(error)
+            silent[name] = Refused("UNAVAILABLE", NO_USER_TABLE) if has_no_users else error
     clients = {name: at for at, name in names.items()}
     for node, addresses in view.directory.nodes.items() if view is not None else ():
         # A dead node stays registered until it is forgotten, even if a new node has its address.

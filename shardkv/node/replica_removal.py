@@ -1,11 +1,11 @@
-"""Deletion of local replicas that were removed from their groups.
+"""Deletion of local replicas that were removed from their groups or have lost data.
 
 A removed replica normally learns of its removal from the leader (`RaftStatus.is_removed`: the
 removal is committed in its own log). One that was down at the time is still a voter according to
 its own log, and would request votes forever without success. A replica without a leader therefore
 asks the cluster's nodes whether it is still a member.
 
-Invariant: a replica that is still a member is never deleted. A node responds only from its
+Invariant: a replica that its group still needs is never deleted. A node responds only from its
 *committed* membership, and reports "removed" only if the replica ID was assigned and no longer
 belongs to a member. IDs are never reused, so that response stays true forever, whichever node sent
 it and however long it was delayed. A deleted replica leaves a tombstone, so the node never accepts
@@ -13,6 +13,11 @@ that ID again.
 
 The replica of a discarded group is deleted too (`shardkv/cluster/healing/unjoined_groups.py`). The
 controller's record proves that the group has never owned a shard, and the replica must confirm it.
+
+A replica that was fenced because it lost data (`raft/host/replica.py`) is still a member, but never
+votes or acknowledges again. It is deleted once the other voters have committed a new entry, which
+proves that a quorum of them has every committed entry (`cluster/verify/replica_eviction.py`). From
+then on, it is a missing replica like any other. Without that proof, it is kept for `ctl recover`.
 """
 
 import asyncio
@@ -21,11 +26,13 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from labrpc.transport import Transport
+from raft.errors import LOST_DATA
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.growth import is_discarded
+from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
@@ -91,6 +98,25 @@ class ReplicaRemoval:
                     await self._retire(gid)
                     self._removed_since.pop(gid, None)
                     self._leaderless_since.pop(gid, None)
+            replicas = self._host.replicas.values()
+            if fenced := [replica for replica in replicas if replica.stop_reason == LOST_DATA]:
+                await asyncio.gather(*map(self._delete_fenced, fenced))
+
+    async def _delete_fenced(self, replica: Replica) -> None:
+        """Delete a fenced replica if its group can commit without it."""
+        gid, view = replica.gid, self._feed.view
+        # The replica's own membership may be outdated, so look for the leader on every node.
+        nodes = {} if view is None else view.directory.client_addresses()
+        if not await can_still_commit(self._transport, nodes, gid, replica.uuid):
+            await asyncio.sleep(LEADERLESS_SECONDS)
+        elif self._host.replicas.get(gid) is replica:
+            log.warning(
+                "group %d: deleting replica %d, which lost data; the other replicas have all of it",
+                gid,
+                replica.id,
+            )
+            await self._retire(gid)
+            self._leaderless_since.pop(gid, None)
 
     def _is_discarded(self, gid: GroupId) -> bool:
         view = self._feed.view

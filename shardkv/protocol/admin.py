@@ -85,6 +85,8 @@ class ShardStatus(NamedTuple):
 SUPERSEDED: Final = "its gid means another group by now: this one was recovered or abandoned"
 """Why an intact replica stopped: its group was recovered from another survivor, or abandoned."""
 
+# Wire format: the CLI and clients look for this text in the error of a rejected connection.
+NO_USER_TABLE: Final = "this node has not received the user table from the controller yet"
 
 AGE_MS_MAX: Final = 2**31
 

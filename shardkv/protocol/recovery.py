@@ -25,6 +25,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raft.core.membership import IDS_SKIPPED
+from raft.errors import LOST_DATA
 from raft.types import Member
 from shardkv.protocol.admin import SUPERSEDED
 
@@ -81,8 +82,8 @@ class SurvivingReplica(NamedTuple):
 
     @property
     def is_running(self) -> bool:
-        """Whether a process is running the replica."""
-        return self.boot > 0 and self.stopped in ("", SUPERSEDED)
+        """Whether a process has loaded the replica and can re-create the group from it."""
+        return self.boot > 0 and self.stopped in ("", SUPERSEDED, LOST_DATA)
 
     def descends_from(self, uuid: bytes, replica: int) -> bool:
         """Return whether this replica's group descends from group `uuid` by one or more recoveries.

@@ -14,6 +14,8 @@ Invariants:
 
 - *A move costs no redundancy while it runs.* A replica moves only while all of its group's voters
   are caught up, and the new one catches up before the old one is removed.
+- *Repairs come before new groups.* A group is never removed, so none is created while a replica is
+  stopped, cut off or has lost data. The new node may have been added only to take that replica.
 - *An operator's decision stands.* A cordoned node neither gives nor receives. A group that has left
   keeps its place in the layout, so no new group replaces it. A node from which an operator has just
   removed a replica receives nothing for a while.
@@ -74,6 +76,9 @@ def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | M
         return _move_shards(context)
     creation = first_allowed(context, partial(_create_groups, context, growth))
     move = _move_replica(context, growth) if creation.step is None else Proposal(None, ())
+    if creation.step is not None and (broken := _broken_replica(context)):
+        context.reasons.append(f"{broken}, so no group is created; see `shardkv status`")
+        return None
     if (step := creation.step or move.step) is not None:
         remaining = context.policy.stable_seconds - context.view.stable_seconds
         if isinstance(step, CreateGroups):
@@ -81,6 +86,15 @@ def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | M
         return context.after_delay(step, remaining)
     _report_layout(context, growth, (*creation.objections, *move.objections))
     return _move_shards(context)
+
+
+def _broken_replica(context: PlanningContext) -> str:
+    """Describe a voter that its leader cannot count on, or return "" if there is none."""
+    for group in context.view.groups:
+        for member in group.voters:
+            if not group.is_unjoined and member.node not in (group.leader, *group.in_contact):
+                return f"{group_name(group.gid)} has no working replica on {member.node}"
+    return ""
 
 
 def usable_nodes(context: PlanningContext) -> tuple[str, ...]:

@@ -194,7 +194,7 @@ def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
                 max(0, int((now - progress.last_contact) * 1000)),
             )
             for follower, progress in core.progress.items()
-            if follower in nodes
+            if follower in nodes and not progress.lost_data
         ),
     )
 

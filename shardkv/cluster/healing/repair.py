@@ -9,7 +9,8 @@ fewest.
   voters is alive, since it could not be committed otherwise. The planner never shrinks a quorum.
 - Lost data. If a node responds but does not hold a replica that its group lists, the node has lost
   its data and returned empty under its old name. That replica will never come back, so there is no
-  grace period. A new replica replaces it, on the same node if that has free space.
+  grace period. A new replica replaces it, on the same node if that has free space. A node whose
+  disk was rolled back gets here by deleting the outdated replica (`node/replica_removal.py`).
 - Cancellation. A group has one change at a time, regardless of which process started it. The healer
   cancels its own change if the old node returns while the new replica is still catching up, if the
   new node dies, or if the group's leader cannot reach the new node. It cancels an operator's change

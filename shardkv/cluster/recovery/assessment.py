@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from raft.errors import LOST_DATA
 from shardctrler.types import GroupRecord
 from shardkv.errors import ShardKVError
 from shardkv.protocol.recovery import SurvivingReplica, Voter
@@ -64,7 +65,7 @@ def assess(
     if not ranked:
         return Assessment(gid, (), tuple(silent), None, False, False, 0)
     voter_sets = [voters for voters in (ranked[0].voters, ranked[0].outgoing) if voters]
-    surviving = {one.replica for one in ranked}
+    surviving = {one.replica for one in ranked if one.stopped != LOST_DATA}
     alive = {one.replica for one in running if not one.stopped}
     has_quorum = all(
         sum(voter.replica in alive for voter in voters) >= _quorum(voters) for voters in voter_sets
@@ -185,7 +186,7 @@ def _describe_versions(found: Assessment, choice: SurvivingReplica) -> str:
 
 def _describe_replica(one: SurvivingReplica) -> str:
     not_running = f"stopped: {one.stopped}" if one.stopped else "on disk"
-    where = "running" if one.is_running else not_running
+    where = "running" if one.is_running and one.stopped != LOST_DATA else not_running
     known = f"commit {one.commit}" if one.boot else "commit unknown"
     return (
         f"{one.node}: replica {one.replica} of {one.uuid.hex()[:8]}, entry {one.last_index} of "

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
-from raft.errors import StopReplica
+from raft.errors import LOST_DATA, StopReplica
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -223,7 +223,7 @@ class RecoveryService:
         """Check that the replica matches the command. Do not await between this and stopping it."""
         self._check_still_here(replica)
         core = replica.core
-        if replica.stop_reason is not None and replica.stop_reason != SUPERSEDED:
+        if replica.stop_reason not in (None, SUPERSEDED, LOST_DATA):
             raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stop_reason}")
         if replica.installing:
             raise Refused("ABORTED", "the replica is installing a snapshot; retry")
@@ -286,7 +286,7 @@ class RecoveryService:
         return (
             record is not None
             and record.uuid != replica.record.uuid
-            and replica.stop_reason is None
+            and _can_be_superseded(replica)
         )
 
     async def _stop_superseded(self) -> None:
@@ -329,8 +329,8 @@ class RecoveryService:
             replica = self._host.replicas.get(CONTROLLER)
             if (
                 replica is not None
-                and replica.stop_reason is None
-                and (replica.is_leader or replica.core.leader == NO_REPLICA)
+                and _can_be_superseded(replica)
+                and (replica.is_leader or replica.stop_reason or replica.core.leader == NO_REPLICA)
             ):
                 nodes = self._client.endpoints
                 await asyncio.gather(*(self._stop_if_superseded(to, replica) for to in nodes))
@@ -339,11 +339,17 @@ class RecoveryService:
 
     async def _stop_if_superseded(self, to: Address, replica: Replica) -> None:
         """Handle one node's response independently, without waiting for nodes that are down."""
-        if await self._has_successor_at(to, replica) and replica.stop_reason is None:
+        if await self._has_successor_at(to, replica) and _can_be_superseded(replica):
             _stop_replica(replica)
             await self._groups.redirect_controller_calls()
+
+
+def _can_be_superseded(replica: Replica) -> bool:
+    return replica.stop_reason in (None, LOST_DATA)
 
 
 def _stop_replica(replica: Replica) -> None:
     log.warning("group %d: stopping replica %d: %s", replica.gid, replica.id, SUPERSEDED)
     replica.stop(SUPERSEDED)
+    if replica.stop_reason == LOST_DATA:  # No group is waiting for its repair any longer.
+        replica.stop_reason = SUPERSEDED
