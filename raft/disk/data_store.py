@@ -23,7 +23,7 @@ from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
 from raft.disk.overlay import LazyOverlay, Overlay
 from raft.disk.range_heads import Range, RangeHead, heads
-from raft.disk.records import FORMAT, corruption_error, group_key, group_of, seal
+from raft.disk.records import FORMAT, REJOIN_ADVICE, corruption_error, group_key, group_of, seal
 from raft.disk.state_rows import (
     INITIAL_PROGRESS,
     PROGRESS,
@@ -275,8 +275,8 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
     if applied.index < start.last.index:
         raise DataUnusable(
             f"data database, group {gid}: the applied index is {applied.index}, but the log "
-            f"starts after {start.last.index}, so the lost data cannot be replayed. Remove the "
-            "replica from its group and add it again under a new ID."
+            f"starts after {start.last.index}, so the lost data cannot be replayed. "
+            f"{REJOIN_ADVICE}"
         )
     if applied.index <= last.index and log_store.term_at(gid, applied.index) == applied.term:
         return

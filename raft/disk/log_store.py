@@ -336,6 +336,16 @@ class LogStore:
             rows += self._sweep_dropped(gid, None)
         return self._sync(group, rows, state)
 
+    def fence_replica(self, gid: GroupId) -> "asyncio.Future[None]":
+        """Write a replica's tombstone, so that its ID never runs again, but keep its log."""
+        group, key = self._groups[gid], group_key(TOMBSTONE, gid)
+        self._dropped[gid] = group.record.replica
+        return self._sync(group, [(key, encode_number(key, group.record.replica))], None)
+
+    def is_fenced(self, gid: GroupId) -> bool:
+        """Return whether `fence_replica` was called for the group's current replica."""
+        return self.tombstone(gid) == self._groups[gid].record.replica
+
     def drop_replica(self, gid: GroupId) -> "asyncio.Future[None]":
         """Delete a replica and leave a tombstone, so that its ID is never reused on this node.
 

@@ -90,8 +90,10 @@ APPLICATION: Final = b"k"
 """The key prefix for application data that must be synced. This package never reads it."""
 
 REJOIN_ADVICE: Final = (
-    "This node can no longer vote safely: remove its replicas from their groups, then add it "
-    "again with an empty data directory and a new ID."
+    "This node can no longer vote safely. Move its whole directory aside and add it again under "
+    "the same name: restart `shardkv auto` or `shardkv up`, or run `shardkv init --data DIR --node "
+    "NAME --join ADDRESS` before `shardkv node`. The other nodes re-create each replica under a "
+    "new ID; `shardkv status` says if they cannot. If there is no other node, restore a backup."
 )
 UPGRADE_ADVICE: Final = "Start the newer version that wrote it."
 

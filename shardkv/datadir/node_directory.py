@@ -91,7 +91,7 @@ NEW_FILE: Final = "new"
 DATA_DATABASE: Final = "data"
 LAST_KEY: Final = b"\xff" * 32
 """A key above all stored keys, which start with an ASCII letter."""
-NEW_NODE_HINT: Final = "remove the directory and add a new node to the cluster"
+NEW_NODE_HINT: Final = f"replace the node. {REJOIN_ADVICE}"
 TEMP_SUFFIX: Final = ".shardkv-making"
 """The name suffix of a directory that is still being created."""
 READY_DIRECTORY: Final = ".shardkv-ready"

@@ -168,8 +168,8 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[E
 
 def _storage_error_message(error: BaseException) -> str:
     """Return a storage error's message with its advice adapted to an embedded store."""
-    text = str(error).replace(REJOIN_ADVICE, RESTORE_ADVICE)
-    return text.replace(node_directory.NEW_NODE_HINT, "open a new store")
+    text = str(error).replace(node_directory.NEW_NODE_HINT, "open a new store")
+    return text.replace(REJOIN_ADVICE, RESTORE_ADVICE)
 
 
 @asynccontextmanager

@@ -208,7 +208,7 @@ def test_node_refuses_to_start_if_both_promise_files_are_corrupt(
     damage(copy / "promise-a", kind)
     damage(copy / "promise-b", kind)
     said = refusal(warm, copy)
-    assert "promise-a" in said and "promise-b" in said and "add a new node to the cluster" in said
+    assert "promise-a" in said and "promise-b" in said and "add it again" in said
 
 
 def test_corrupt_settings_file_is_named_in_the_error(
