@@ -28,6 +28,7 @@ from raft.core.quorum import VoterConfig
 from raft.disk.data_store import OrphanSweep, ReplicaData, reconcile
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.log_store import LogStore, ReplicaRecord
+from raft.disk.records import REJOIN_ADVICE
 from raft.errors import BadMessage, DataUnusable
 from raft.host.background import start_supervised_task
 from raft.host.catch_up_guard import CatchUpGuard
@@ -316,7 +317,7 @@ class Host:
             raise DataUnusable(
                 f"group {gid}: applied index {applied} is outside the log "
                 f"({saved.start.last.index}, {log_.last.index}], so the log and data databases "
-                "do not belong together; remove this replica and add it again"
+                f"do not belong together. {REJOIN_ADVICE}"
             )
         core = QuiescentRaft(
             self._config,

@@ -41,6 +41,7 @@ from shardkv.cluster.recovery.assessment import (
 from shardkv.cluster.recovery.controller_history import MissedChanges
 from shardkv.cluster.recovery.lost_shards import ForgottenShard, ShardOutcomes
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure, check_history
+from shardkv.diagnosis.survey import survey
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
@@ -427,6 +428,9 @@ async def _connect(
             view = await client.newest(timeout=min(request.timeout, CONTROLLER_SECONDS))
         except Unavailable:  # The controller may be the group that was lost.
             _report("the controller is not responding")
+        if view is None and not nodes.keys() >= set(awaited):
+            # A restarted survivor lists no nodes, and an empty node may reject this client.
+            nodes = {**(await survey(conn.transport, conn.addresses)).clients, **nodes}
         if cluster not in (None, conn.cluster.hex()):
             raise refused(
                 "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "

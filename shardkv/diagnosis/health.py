@@ -21,6 +21,7 @@ from enum import StrEnum, auto
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused
+from raft.errors import LOST_DATA
 from raft.types import GroupId
 from shardctrler.node_states import state_of
 from shardctrler.types import CONTROLLER, RETIRED
@@ -148,13 +149,7 @@ def diagnose(observed: Observation) -> list[Finding]:
         found += _groups(observed)
     found += _replication(observed)
     if report is not None and not report.heal:
-        errors = {one.kind for one in found if one.severity is ERROR}
-        if errors & {Kind.UNDER_REPLICATED, Kind.REPLICA_MISSING}:
-            text = (
-                "self-healing is off, so run `shardkv ctl replace OLD NEW` for a lost replica, or "
-                "`shardkv ctl add-replica GID NODE` for a group with too few"
-            )
-            found.append(Finding(Kind.REPAIR_BLOCKED, ERROR, text))
+        found += _manual_repairs(found)
     for source, to in observed.broken_links:
         text = f"{source} cannot reach the peer or client port of {to}"
         if not to:
@@ -165,6 +160,17 @@ def diagnose(observed: Observation) -> list[Finding]:
     found += [Finding(Kind.ALARM, ERROR, text) for text in observed.alarms]
     found += [Finding(Kind.ALARM, WARNING, text) for text in warnings]
     return found
+
+
+def _manual_repairs(found: Sequence[Finding]) -> list[Finding]:
+    """Return the commands that do the work of a disabled healer."""
+    errors = [one for one in found if one.severity is ERROR]
+    nodes = dict.fromkeys(one.node for one in errors if one.kind is Kind.REPLICA_MISSING)
+    commands = [f"`shardkv ctl replace {node} {node}`" for node in nodes]
+    if any(one.kind is Kind.UNDER_REPLICATED for one in errors):
+        commands.append("`shardkv ctl add-replica GID NODE` for a group with too few replicas")
+    text = f"self-healing is off, so run {' and '.join(commands)}"
+    return [Finding(Kind.REPAIR_BLOCKED, ERROR, text)] if commands else []
 
 
 def _silent_nodes(survey: Survey) -> Iterator[Finding]:
@@ -281,6 +287,12 @@ def _replica(
     progress = observed.progress.get(node)
     if replica is None:
         kind, text = Kind.REPLICA_MISSING, f"{name} is lost or has not been created yet"
+    elif replica.stopped == LOST_DATA:
+        kind = Kind.REPLICA_MISSING
+        text = (
+            f"{name} lost acknowledged log entries, as when an old copy of a disk is restored; "
+            f"leave {node} running, so that the replica can be re-created from the others"
+        )
     elif replica.stopped:
         kind, text = Kind.REPLICA_STOPPED, f"{name} has stopped: {shown(replica.stopped)}"
     elif not (replica.leader or replica.leads):
@@ -344,8 +356,9 @@ def _members(group: ReplicaStatus, observed: Observation) -> Iterator[Finding]:
     for member in group.lost:
         text = (
             f"group {gid} on {member.node} lost acknowledged log entries and no longer counts "
-            "toward the quorum, possibly because an old copy of its directory was restored; add a "
-            "new node to the cluster"
+            "toward the quorum, possibly because an old copy of its directory was restored; stop "
+            f"{member.node}, move its directory aside, and start it again under the same name "
+            "(with `shardkv auto`, or after `shardkv init --join`)"
         )
         yield Finding(Kind.REPLICA_MISSING, ERROR, text, member.node, gid)
     for id, node, _ in group.voters:

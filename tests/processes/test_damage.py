@@ -296,10 +296,10 @@ def contents(directory: Path) -> dict[str, str]:
 
 
 @pytest.mark.release
-def test_rolled_back_node_is_excluded_and_reported_by_status(
+def test_rolled_back_node_is_repaired_by_the_advice_of_status(
     warm: ForkServer, tmp_path: Path
 ) -> None:
-    """The node cannot detect the rollback, but the leader that received its acknowledgments can.
+    """The node learns of the rollback from the leader that received its acknowledgments.
 
     That leader must stay in office, so elections and leader balancing are suppressed.
     """
@@ -339,9 +339,12 @@ def test_rolled_back_node_is_excluded_and_reported_by_status(
         def status() -> str:
             return warm.run("status", "--endpoints", ",".join(cluster.endpoints)).err
 
-        complaint = f"group 1 on {victim} lost acknowledged log entries"
-        wait_for(lambda: complaint in status(), "a complaint of the leader")
+        advice = f"ctl replace {victim} {victim}"
+        wait_for(lambda: f"`shardkv {advice}`" in status(), "advice for the lost replica")
         assert run(append(cluster, "c")) == leader, "the other nodes must keep serving"
+        for command in (advice, "ctl wait --redundant"):
+            ended = warm.run(*command.split(), "--endpoints", ",".join(cluster.endpoints))
+            assert ended.status == 0, ended.err
 
 
 # Directories that are in use, or that hold no node

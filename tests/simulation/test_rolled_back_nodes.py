@@ -45,7 +45,7 @@ async def roll_back(clerk: Clerk, admin: ControllerClient, *nodes: SimNode) -> N
     """Make the nodes forget a write to each group, and wait until they notice."""
     restores: list[Callable[[], None]] = [node.snapshot_disk() for node in nodes]
     await clerk.put("acknowledged", "yes")
-    await admin.set_access(b"", expected=0)
+    await admin.set_access(b"any write to the controller", expected=0)
     await asyncio.sleep(0.5)
     for node, restore in zip(nodes, restores, strict=True):
         node.crash()

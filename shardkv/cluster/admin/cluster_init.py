@@ -178,9 +178,8 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
             if not node_directory.exists(plan.data / name):
                 raise DataUnusable(
                     f"{plan.data / name}: the data of node {name} is missing, and a node "
-                    "cannot safely restart without it. Restore the directory, or remove "
-                    f"{name} from `nodes:` in {existing}, start the cluster again and replace "
-                    f"the node (`shardkv init --join`, `shardkv ctl replace {name} NEW`)"
+                    "cannot safely restart without it. Restore the directory if it is intact and "
+                    f"current, or {_rejoin_advice(plan.data, found, members)}"
                 )
             check_owner(plan.data / name, name, found.cluster)
         actual = with_actual_addresses(with_actual_directories(found, plan.data))
@@ -206,6 +205,26 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
     unfinished.rename(existing)
     sync_directory(plan.data)
     return requested
+
+
+def _rejoin_advice(data: Path, found: ClusterFile, members: list[str]) -> str:
+    """Return the steps that re-create the members whose directories are lost."""
+    lost = [name for name in members if not node_directory.exists(data / name)]
+    survivors = ",".join(found.nodes[name].client for name in members if name not in lost)
+    if not survivors:
+        return "restore a backup with `shardkv restore BACKUP --data NEW_DIRECTORY`"
+    commands = []
+    for name in lost:
+        directory = shlex.quote(str(data / name))
+        commands += [
+            f"`shardkv init --data {directory} --node {name} --client {found.nodes[name].client} "
+            f"--join {survivors}`",
+            f"`shardkv node --data {directory}`",
+        ]
+    return (
+        f"remove {' and '.join(lost)} from `nodes:` in {data / cluster_file.NAME} and start the "
+        f"cluster again. While it runs, run {', '.join(commands)}, and then `shardkv status`"
+    )
 
 
 def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:

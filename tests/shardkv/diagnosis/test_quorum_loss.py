@@ -1,13 +1,17 @@
 """Tests that the diagnosis of a leaderless group is accurate and suggests a remedy."""
 
 from collections.abc import Mapping
+from unittest.mock import AsyncMock
 
 import pytest
 
-from labrpc.errors import Refused, Unreachable
+from labrpc.errors import Refused, RpcError, Unreachable
+from raft.errors import LOST_DATA
 from shardkv.cli.explain import explain_missing_plan
 from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, find_outages
 from shardkv.diagnosis.survey import Survey, build_survey
+from shardkv.errors import Unavailable
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Statuses
 
 UUID = b"u" * 16
@@ -74,7 +78,8 @@ FIVE = members("n1", "n2", "n3", "n4", "n5")
                 "n4": None,
                 "n5": None,
             },
-            "group 1: 1 of 5 replicas is running, but a quorum needs 3: start n4 and n5",
+            "group 1: 1 of 5 replicas is running, but a quorum needs 3: "
+            "n2 and n3 are running with missing or rolled-back data; start n4 and n5",
             id="the controller has its majority, a group has none",
         ),
         pytest.param(
@@ -188,3 +193,44 @@ def test_lone_node_identifies_missing_peers_by_host() -> None:
     assert (
         found.outage_reason() == "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3"
     )
+
+
+def error_of_a_node_without_users() -> Unreachable:
+    with pytest.raises(Unavailable) as caught:
+        Authenticator(None, AsyncMock()).authenticate_locally(None)
+    return Unreachable(f"n3:0 cannot be reached: UNAVAILABLE: {caught.value}")
+
+
+def advice_for(**others: NodeStatus | RpcError) -> str:
+    """Return the diagnosis if n1 is intact, n2 is empty, and the others respond like this."""
+    answers = {"n1": both("n1"), "n2": node("n2"), **others}
+    return build_survey(answers, {name: name for name in answers}, None, ()).outage_reason()
+
+
+@pytest.mark.parametrize(
+    "third", [node("n3"), both("n3", stopped=LOST_DATA), error_of_a_node_without_users()]
+)
+def test_majority_that_lost_its_data_leads_to_a_recovery(third: NodeStatus | RpcError) -> None:
+    assert advice_for(n3=third).split("`")[1::2] == [
+        "shardkv ctl recover plan 0",
+        "shardkv ctl recover apply 0 --cluster 63 --nodes n1,n2,n3",
+        "shardkv ctl recover plan 1",
+        "shardkv ctl recover apply 1 --cluster 63 --nodes n1,n2,n3",
+    ]
+
+
+@pytest.mark.parametrize(
+    "third",
+    [Unreachable("down"), Refused("PERMISSION_DENIED", "no"), node("n3", state="starting")],
+)
+def test_no_recovery_is_advised_while_a_quorum_may_have_its_data(
+    third: NodeStatus | RpcError,
+) -> None:
+    advice = advice_for(n3=third)
+    assert "recover" not in advice
+    assert ("start n3" in advice) is isinstance(third, Unreachable)
+
+
+def test_recovery_is_only_planned_while_a_node_that_may_hold_the_group_is_down() -> None:
+    advice = advice_for(n3=node("n3"), n4=Unreachable("down"))
+    assert "bring back n4" in advice and "recover apply" not in advice

@@ -55,6 +55,7 @@ CASES = {
     "the new node is cordoned": (growing(*OLD, node("n4", state=CORDONED), group(1)), []),
     "an operator has just emptied it": (growing(*OLD, NEW[0], group(1, vacated=("n4",))), []),
     "its disk is full": (growing(*OLD, node("n4", has_disk_space=False), group(1)), []),
+    "a replica needs repair": (growing(*OLD, *NEW, group(1, in_contact=("n2",))), []),
     "there is one shard": (growing(*OLD, *NEW, group(1), shards=1), []),
     "a member is down": (growing(*OLD[:2], node("n3", 4.0), *NEW, group(1)), []),
     "an empty node is down": (growing(*OLD, *NEW, node("n7", 4.0), group(1)), ["n4 n5 n6"]),
