@@ -4,6 +4,7 @@ If a command times out, this module surveys the nodes before closing the connect
 error can name the unavailable ones.
 """
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -13,7 +14,8 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import Refused, RpcError, Unreachable
+from labrpc.grpc.client.diagnosis import diagnose
 from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -37,6 +39,7 @@ from shardkv.settings.values import OFF, ConfigError, is_off
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
+TLS_DIAGNOSIS_SECONDS: Final = 1.0
 LOCAL_COMMANDS: Final = frozenset({"backup", "lock", "cli"})
 """The callers that work on a local store. The others manage nodes or users, which it lacks."""
 
@@ -50,6 +53,7 @@ class ClusterConnection:
     cluster: bytes  # cluster ID
     identity: Identity | None = None
     """The authenticated user, or None if the caller acts as a node or its identity is unknown."""
+    tls: Tls | None = None
 
     def require_operator(self) -> None:
         """Raise `PermissionDenied` early if the user is not an operator.
@@ -78,7 +82,22 @@ class ClusterConnection:
         return (await self._survey()).outage_reason()
 
     async def _survey(self) -> Survey:
-        return await survey(self.transport, self.addresses, known_locations(self.addresses))
+        found = await survey(self.transport, self.addresses, known_locations(self.addresses))
+        if self.tls is None:
+            return found
+
+        async def explain(node: str, error: RpcError) -> RpcError:
+            """Tell a node that fails the TLS handshake from one that is down."""
+            address = Address(found.clients.get(node, node))
+            if isinstance(error, Unreachable) and (
+                reason := await diagnose(address, self.tls, seconds=TLS_DIAGNOSIS_SECONDS)
+            ):
+                advice = f"Check tls_cert and tls_ca of {node} and of this client"
+                return Refused("UNAVAILABLE", f"the TLS handshake failed: {reason}. {advice}")
+            return error
+
+        errors = await asyncio.gather(*(explain(*item) for item in found.silent.items()))
+        return found._replace(silent=dict(zip(found.silent, errors, strict=True)))
 
 
 def check_authenticated(answers: Iterable[object]) -> None:
@@ -189,7 +208,7 @@ async def connect_cluster(
             caller.read_node_secret, found.cluster, caller.name
         )
     transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=credential)
-    conn = ClusterConnection(transport, addresses, found.cluster)
+    conn = ClusterConnection(transport, addresses, found.cluster, tls=tls)
     try:
         if credential is not None and caller.login is not None:
             conn = replace(

@@ -164,4 +164,5 @@ def _reporting(subject: str, problems: list[Problem]) -> Iterator[None]:
     except (ConfigError, CannotListen) as error:
         problems.append(Problem(subject, f"{error}. {_FILE_ADVICE}"))
     except (DataUnusable, OSError) as error:
-        problems.append(Problem(DATA_FILES, str(error)))
+        detail = f"{str(error).rstrip('.')}. If you can, correct this while the node is running"
+        problems.append(Problem(DATA_FILES, detail))
