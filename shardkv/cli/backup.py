@@ -53,23 +53,6 @@ EVERY_DEFAULT: Final = 10.0
 KEEP_DAYS_MAX: Final = 36_500
 ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_DIR")}
 """The arguments of each action."""
-COMMAND_WORDS: Final = frozenset(
-    {
-        *ACTIONS,
-        "check",
-        "delete",
-        "follow",
-        "help",
-        "info",
-        "ls",
-        "prune",
-        "restore",
-        "show",
-        "status",
-        "stop",
-    }
-)
-"""Words that are more likely meant as a command than as the name of a new backup."""
 
 
 @click.command(
@@ -207,7 +190,7 @@ def _parse_words(words: tuple[str, ...], *, is_recurring: bool) -> tuple[str, tu
     """Return the action, or "" to take a backup, and its arguments."""
     forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
     # Released versions took these words for directories, so a job that already has one continues.
-    is_command = len(words) == 1 and words[0] in COMMAND_WORDS
+    is_command = len(words) == 1 and words[0] in ACTIONS
     if is_command and not (is_recurring and file_checks.is_dir(Path(words[0]))):
         raise click.UsageError(
             f"expected {', '.join(forms)} or `shardkv restore DIR --data NEW_DIR`; to back up to "
