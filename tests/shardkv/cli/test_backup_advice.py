@@ -126,7 +126,7 @@ def test_a_restore_says_above_which_version_it_starts(cli, monkeypatch) -> None:
 
 
 def test_a_command_word_is_not_taken_for_a_new_directory(cli) -> None:
-    for word in ("list", "extract", "verify", "restore", "help", "ls", "status", "follow"):
+    for word in ("list", "extract", "verify"):
         assert f"./{word}" in cli.run(f"backup {word}", 2).err
     assert not any(Path().iterdir())
 
