@@ -114,3 +114,19 @@ def test_no_request_fails_during_a_renewal_and_a_rotation(has_tls: bool, tmp_pat
         for directory in directories:
             log = (directory / "node.log").read_text().partition("reloaded")[2]
             assert log and "lost the channel" not in log and "Traceback" not in log
+
+
+def test_a_node_with_the_files_of_another_ca_is_named_and_recovers(tmp_path: Path) -> None:
+    right = Authority(tmp_path / "ca").sign("node", HOSTS)
+    wrong = Authority(tmp_path / "other", "other").sign("node", HOSTS)
+    with running(tmp_path, settings=variables(right)) as cluster:
+        wait = partial(cluster.cli, "ctl", "wait", **variables(right))
+        cluster.kill("n3")
+        cluster.settings |= variables(install(right, tmp_path))
+        cluster.restart("n3", wait=False)
+        assert wait().status == 0
+
+        install(wrong, tmp_path)
+        wait_for(lambda: "its tls_cert" in wait("--timeout", "2").err, "the cause")
+        install(right, tmp_path)
+        assert wait().status == 0
