@@ -327,7 +327,9 @@ class _HostedReplicas(Mapping[int, SimpleNamespace]):
             core.log = SimpleNamespace(membership_index=group.membership_at, last=group)
             core.progress = {
                 id: SimpleNamespace(
-                    match=self._index(group, member), last_contact=group.contact[id]
+                    match=self._index(group, member),
+                    last_contact=group.contact[id],
+                    lost_data=False,
                 )
                 for id, member in members(group.membership).items()
                 if id != replica.id

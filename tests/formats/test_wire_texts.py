@@ -16,6 +16,7 @@ from redis._parsers import BaseParser
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
+from raft.errors import LOST_DATA
 from shardctrler.rejections import is_rejection
 from shardkv import errors
 from shardkv.access import rules
@@ -33,7 +34,7 @@ from shardkv.diagnosis.events import LocalGroupView, local_events
 from shardkv.file_errors import IsAFile
 from shardkv.group.statemachine.phases import Phase
 from shardkv.http.problems import problem_of
-from shardkv.protocol.admin import SUPERSEDED, HealthReport
+from shardkv.protocol.admin import NO_USER_TABLE, SUPERSEDED, HealthReport
 from shardkv.redis import errors as redis_errors
 from shardkv.redis import gateway
 from tests.support.planner_views import at_work, busy, cluster, group, node
@@ -46,6 +47,13 @@ from tests.support.redis_keys import Keys
 
 def test_the_stop_reason_of_a_superseded_replica() -> None:
     assert SUPERSEDED == "its gid means another group by now: this one was recovered or abandoned"
+
+
+def test_the_texts_that_reveal_lost_data() -> None:
+    assert (
+        LOST_DATA == "it lost acknowledged log entries, as when an old copy of its disk is restored"
+    )
+    assert NO_USER_TABLE == "this node has not received the user table from the controller yet"
 
 
 def test_the_enums_that_status_replies_spell_out() -> None:

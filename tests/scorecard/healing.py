@@ -14,6 +14,11 @@ from tests.scorecard.trials import Row, tests
 
 Patch = pytest.MonkeyPatch
 
+FENCED = (
+    "tests/simulation/test_rolled_back_nodes.py::"
+    "test_fenced_replica_neither_votes_nor_is_deleted_without_a_quorum_of_others"
+)
+
 
 def independent_election_timeouts(patch: Patch) -> None:
     rng = Random(1)
@@ -71,4 +76,14 @@ def rows() -> list[Row]:
                  "False"),
             ("test",), tests("tests/shardkv/cluster/healing/test_shard_placement.py::"
                 "test_sizes_count_only_if_every_owner_reports_them_and_a_node_stores_enough")),
+        Row("V32", "a rolled-back replica keeps running",
+            Edit("raft.host.replica", "heartbeat.commit > self.core.log.last.index", "False"),
+            ("test",), tests(FENCED)),
+        Row("V33", "a rolled-back replica votes again after a restart",
+            Edit("raft.host.replica", "if log_store.is_fenced(self.gid):", "if False:"),
+            ("test",), tests(FENCED)),
+        Row("V34", "a rolled-back replica is deleted although its group cannot commit",
+            Edit("shardkv.node.replica_removal",
+                 "not await can_still_commit(self._transport, nodes, gid, replica.uuid)", "False"),
+            ("test",), tests(FENCED)),
     ]  # fmt: skip

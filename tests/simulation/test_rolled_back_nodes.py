@@ -101,6 +101,7 @@ def test_repair_survives_a_crash(crashing: str, seconds: float) -> None:
     run_scenario(scenario, f"{crashing}/{seconds}", nodes=3, groups=1)
 
 
+@pytest.mark.smoke
 def test_fenced_replica_neither_votes_nor_is_deleted_without_a_quorum_of_others() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         victim, leader = followers(cluster)[0], healing_cluster.controller(cluster)
@@ -151,6 +152,9 @@ def test_rolled_back_majority_is_kept_for_a_recovery(leader_survives: bool) -> N
         if leader_survives:
             await recovery.apply(admin, ONE, deadline=deadline())
             await until(lambda: stop_reasons(victims[0]) == [SUPERSEDED] * 2, 10, "superseded")
+            for gid in GROUPS:
+                await recovery.add_voters(gid, list(cluster.nodes), deadline=deadline())
+            assert is_repaired(cluster)
             assert await clerk.get("acknowledged") == b"yes"
 
     run_scenario(scenario, "majority", nodes=3, groups=1)
