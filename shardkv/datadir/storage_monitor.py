@@ -5,6 +5,8 @@ A write to an open file succeeds even if the file has been deleted, but a restar
 **Invariant: a sync of the log completes only if the WAL was still in place after it, or the damage
 has been repaired, or `is_durable` is false.** While it is false, the node acknowledges no client
 write. It keeps running, because its memory and open files may hold the only copy of the data.
+The exception is a long run of fast syncs, of which only one per `WAL_CHECK_SECONDS` is checked. The
+next check saves the writes of the others too.
 
 **Invariant: a repair destroys no data.** Whatever has taken a file's place is renamed. If another
 store has taken the whole directory's place, the storage fails, because LevelDB would create and
@@ -35,6 +37,11 @@ from shardkv.datadir.storage_inspector import TAKEN_OVER, StorageInspector
 
 log = logging.getLogger("shardkv.nodedir")
 
+WAL_CHECK_SECONDS: Final = 0.005
+WAL_CHECK_BURST: Final = 200
+"""After this many syncs in quick succession, the WAL is checked once per `WAL_CHECK_SECONDS`.
+Checking it every time makes sequential writes to a fast disk 10% slower.
+"""
 QUICK_CHECK_SECONDS: Final = 0.05
 """Syncs check the status of files other than the WAL at most this often."""
 POLL_SECONDS: Final = 2.0
@@ -82,6 +89,8 @@ class StorageMonitor:
         self._repaired_at: dict[str, float] = {}
         self._directory_times: list[int] = []
         self._quick_check_from = self._inspect_from = self._retry_from = self._rotate_from = -inf
+        self._wal_check_from = -inf
+        self._follow_up: asyncio.TimerHandle | None = None
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._log_disk.before_sync = self._quick_check
         self._log_disk.after_sync = self._confirm_sync
@@ -113,6 +122,8 @@ class StorageMonitor:
         while self._checks:
             await asyncio.wait(self._checks)
         self._is_closed = True
+        if self._follow_up is not None:
+            self._follow_up.cancel()
         self._log_disk.before_sync = self._log_disk.after_sync = None
         self._worker.stop()
         self._inspector.close()
@@ -135,11 +146,31 @@ class StorageMonitor:
 
     def _confirm_sync(self) -> "asyncio.Future[None] | None":
         """Return the check that a finished sync must wait for, if any."""
+        now = self._loop.time()
+        if now >= self._wal_check_from:
+            earliest = now - WAL_CHECK_BURST * WAL_CHECK_SECONDS
+            self._wal_check_from = max(self._wal_check_from, earliest) + WAL_CHECK_SECONDS
+            self._check_wal()
+        else:
+            self._wal.expect_change()
+            if self._follow_up is None:
+                self._follow_up = self._loop.call_later(QUICK_CHECK_SECONDS, self._check_last_sync)
+        return self._inspect_if_suspicious()
+
+    def _check_last_sync(self) -> None:
+        self._follow_up = None
+        if not self._log_disk.pending_syncs:
+            self._check_wal()
+            self._inspect_if_suspicious()
+
+    def _check_wal(self) -> None:
         try:
             if not self._wal.looks_intact(was_written=True):
                 self._suspicions += 1
         except OSError:  # The inspection reports it.
             self._suspicions += 1
+
+    def _inspect_if_suspicious(self) -> "asyncio.Future[None] | None":
         if self._suspicions == self._suspicions_checked or not self._is_durable:
             return None
         return self._start_check(thorough=True)

@@ -92,6 +92,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
             await asyncio.to_thread(wait_for, has_tables, "tables in n3's data database")
             await poller.until(is_cut, "n3's log cut to what its tables hold")
+            # A shutdown flushes a long WAL, so only a short run leaves records in it.
+            cluster.send("n3", signal.SIGTERM)
+            cluster.wait_ended("n3")
+            await asyncio.to_thread(cluster.restart, "n3")
+            await poller.wait_caught_up()
         cluster.send("n3", signal.SIGTERM)
         cluster.wait_ended("n3")
 

@@ -38,6 +38,10 @@ class WalStatus:
         self._path, self._seen, self._rewrites = str(newest), newest.stat(), -1
         return True
 
+    def expect_change(self) -> None:
+        """Record a sync after which `looks_intact` is not called."""
+        self._rewrites = -1
+
     def looks_intact(self, *, was_written: bool) -> bool:
         """Return whether only LevelDB seems to have changed the file. This may raise `OSError`.
 

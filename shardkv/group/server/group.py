@@ -217,6 +217,11 @@ def is_allowed_when_disk_full(command: ClientRequest) -> bool:
     return not (isinstance(command, Mutation | HintedWrite) and command.op is not Op.DELETE)
 
 
+def _opens_session(proposal: Proposal) -> bool:
+    """A session holds no data, and a client needs one to learn why its write is rejected."""
+    return isinstance(proposal.command, OpenSession | OpenSessionFor)
+
+
 def _are_all_deletes(writes: Sequence[BatchWrite | Addition]) -> bool:
     return all(isinstance(write, BatchWrite) and write.op is Op.DELETE for write in writes)
 
@@ -409,8 +414,9 @@ class GroupServer:
             await self._serve_reads(frame, reads, results)
         if proposed is not None:
             outcomes = await proposed
-            if self.is_durable():  # Otherwise the results stay unknown.
-                for index, at in enumerate(writes):
+            is_durable = self.is_durable()  # If not, the results stay unknown.
+            for index, at in enumerate(writes):
+                if is_durable or _opens_session(proposals[index]):
                     results[at] = self._to_result(outcomes[index], proposals[index])
 
         # Finding the leader's address is expensive, and only a client that must retry needs it. In
@@ -430,17 +436,15 @@ class GroupServer:
         self, frame: Frame, writes: list[int], results: list[Result], is_full: bool
     ) -> tuple[list[int], list[Proposal]]:
         """Return the positions and proposals of the admitted writes; set the others' results."""
-        if not self.is_durable():
-            for at in writes:  # Wire format: released clients know no more specific reason.
-                results[at] = FailureReason.DISK_FULL
-            return [], []
-        has_disk_space = self.has_disk_space()
+        has_disk_space, is_durable = self.has_disk_space(), self.is_durable()
         admitted: list[int] = []
         proposals: list[Proposal] = []
         for at in writes:
             proposal = frame.operations[at]
             assert isinstance(proposal, Proposal)
             refused = self.proposal_filter.check(proposal.command, has_disk_space=has_disk_space)
+            if refused is None and not is_durable and not _opens_session(proposal):
+                refused = FailureReason.DISK_FULL  # Released clients know no more specific reason.
             if refused is None and is_full and not unlocks_keys(proposal.command):
                 refused = FailureReason.BUSY
             if refused is None:

@@ -222,6 +222,25 @@ def test_shutdown_right_after_a_deletion_saves_the_data(directory: Path, pattern
     asyncio.run(scenario())
 
 
+def test_write_whose_check_was_skipped_is_saved(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage_monitor, "WAL_CHECK_BURST", 0)
+    monkeypatch.setattr(storage_monitor, "WAL_CHECK_SECONDS", 3600)
+    monkeypatch.setattr(storage_monitor, "POLL_SECONDS", 3600)
+
+    async def scenario() -> None:
+        async with running(directory) as node, asyncio.timeout(30):
+            node.databases.log_disk.before_sync = None
+            damage(node, "log/*.log", delete)
+            await node.log()
+            while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(0.001)
+            await node.check_restart()
+
+    asyncio.run(scenario())
+
+
 def test_shutdown_replaces_a_wal_that_is_too_long_to_verify(directory: Path) -> None:
     async def scenario() -> None:
         async with running(directory) as node:
@@ -352,12 +371,12 @@ def test_checks_and_repairs_are_correct_during_compactions(directory: Path, dele
 
 def test_embedded_store_without_its_directory_serves_only_reads(tmp_path: Path) -> None:
     path = tmp_path / "store"
-    with shardkv.open(path, shards=1) as store:
+    with shardkv.open(path) as store:
         store.put("key", "value")
         shutil.rmtree(path)
         with pytest.raises((shardkv.OutcomeUnknown, shardkv.DataUnusable), match="was deleted"):
-            store.put("other", "value")
+            store.put("key", "value")
         with pytest.raises(shardkv.DataUnusable, match="was deleted"):
-            store.delete("key")
+            store.delete("a key of a shard without a session")
         assert store.get("key") == b"value"
     assert not path.exists()
