@@ -67,7 +67,7 @@ class DatabaseFiles:
             release_lock(lock_directory(self.path))
         except DataInUse:
             return True
-        return file_checks.is_symlink(self.path) or self.path.is_mount()
+        return file_checks.is_symlink(self.path) or self.path.stat().st_dev != self._opened.st_dev
 
     def inspect_directory(self) -> list[Damage]:
         cause = self.displacement()
