@@ -180,11 +180,6 @@ def _silent_nodes(survey: Survey) -> Iterator[Finding]:
             text = f"{node} is not responding"
             if isinstance(error := survey.silent.get(node), Refused):
                 text = f"{node} rejected this command: {error.message}"
-            elif "CERTIFICATE_VERIFY_FAILED" in str(error):  # the TLS library's error code
-                text += (
-                    ": its certificate has expired or is not from the CA that this process "
-                    "trusts. Correct its tls_cert, tls_key and tls_ca files"
-                )
             elif node in commands and not survey.outages:  # An outage has its own advice.
                 text += f": if it is down, start it with `{commands[node]}`"
             yield Finding(Kind.NODE_DOWN, ERROR, text, node)
