@@ -44,7 +44,7 @@ class Oracle:
 
     def check(self, case: Case) -> None:
         cluster = self.cluster
-        # Only the first node has `founder`. The other cases spare it, so that it keeps the file.
+        # Only the first node has `founder`.
         first, second, witness = cluster.nodes
         victim = first if "founder" in case.kinds else second
         affected = cluster.nodes if case.target is Target.ALL else [victim]
@@ -68,6 +68,8 @@ class Oracle:
         for node in affected:
             self._ledger.write(node)
             self._ledger.verify(node)
+        if "founder" in case.kinds:
+            (first.data / "founder").write_bytes(b"")  # For the next case; no node re-creates it.
         for damage in unreported:
             if damage.undo is not None:
                 damage.undo()
