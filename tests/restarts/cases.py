@@ -92,6 +92,7 @@ def _credentials() -> Iterator[Case]:
         (damage.client_only_certificate, Target.FOLLOWER),
         (damage.mismatched_key, Target.LEADER),
         (damage.other_authority, Target.FOLLOWER),
+        (damage.restart_with_other_authority, Target.FOLLOWER),
         (damage.world_readable_key, Target.LEADER),
         (damage.empty_accepted_secret, Target.FOLLOWER),
     ):

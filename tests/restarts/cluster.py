@@ -226,7 +226,10 @@ class SecureCluster:
         return self._stack.enter_context(closing(shell))
 
     def cli(self, *words: str, shell: ForkServer | None = None, **env: str) -> ProgramResult:
-        return (shell or self._shell).run(*words, **self._variables, **env)
+        result = (shell or self._shell).run(*words, **self._variables, **env)
+        if shell is None:
+            print(f"$ shardkv {' '.join(words)}  # {result.seconds:.1f} s\n{result.err}", end="")
+        return result
 
     def run(self, *words: str) -> None:
         """Run a command that must succeed."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from tests.restarts.cluster import Node, SecureCluster, install, new_secret
 from tests.support.certs import Authority
+from tests.support.processes import wait_for
 
 
 @dataclass(frozen=True)
@@ -139,6 +140,15 @@ def other_authority(cluster: SecureCluster, node: Node) -> Damage:
     install(node.files["tls_ca"], files.ca.read_bytes())
     node.install_certificate(files)
     return Damage(node, "certificate|tls_ca", undo)
+
+
+def restart_with_other_authority(cluster: SecureCluster, node: Node) -> Damage:
+    """Restart without asking first. The node then cannot report the cause to anyone."""
+    cluster.stop(node)
+    damage = other_authority(cluster, node)
+    cluster.start(node)
+    wait_for(lambda: node.port("client") in cluster.served_ports(node), "the startup", pause=0.1)
+    return damage
 
 
 def world_readable_key(cluster: SecureCluster, node: Node) -> Damage:

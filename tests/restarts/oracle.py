@@ -82,7 +82,6 @@ class Oracle:
             result = self.cluster.cli("ctl", "wait", "--redundant", "--timeout", str(seconds))
             if result.status == 0:
                 return remaining
-            print(result.err)
             repairs = {
                 damage: repair
                 for damage in remaining
@@ -117,8 +116,15 @@ class Oracle:
                 if damage.undo is not None and UNDO_ADVICE.search(line):
                     return damage.undo
                 if RECREATE_ADVICE.search(line):
-                    return partial(self.cluster.recreate, node)
+                    return partial(self._recreate, node, with_backup="take a backup" in line)
         return None
+
+    def _recreate(self, node: Node, *, with_backup: bool) -> None:
+        if with_backup:
+            self.cluster.run(
+                "backup", str(self.cluster.directory / f"backup-{self._ledger.rounds}")
+            )
+        self.cluster.recreate(node)
 
     def _check_readiness(self) -> None:
         """Check that a finding takes no node out of service that still serves."""

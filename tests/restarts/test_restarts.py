@@ -57,6 +57,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
 
 
 def test_the_cases_cover_every_file_setting_and_port(shared: SharedCluster) -> None:
+    shared.close()  # Repairs leave the damaged files behind.
     with shared.use(SERVER_TLS) as oracle:
         cluster = oracle.cluster
         node, follower, _ = cluster.nodes
