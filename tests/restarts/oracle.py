@@ -20,7 +20,7 @@ DIAGNOSIS_SECONDS: Final = 12
 FINDING_SEPARATOR: Final = re.compile(r"\n|; (?=do not restart |n\d cannot |group \d )")
 RECREATE_ADVICE: Final = re.compile(r"(?i)move .*directory aside")
 UNDO_ADVICE: Final = re.compile(
-    r"(?i)[.;:,] (restore|correct|renew|install|chmod|put .* back|allow new|check .*secret)\b"
+    r"(?i)[.;:,] (so )?(restore|correct|install|put it back|allow new|check .*(secret|tls_ca))\b"
 )
 
 
