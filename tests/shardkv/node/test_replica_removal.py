@@ -22,7 +22,9 @@ OTHERS_ANSWER_AFTER = RPC_SECONDS / 2
 def replica(id: int) -> Any:
     core = SimpleNamespace(is_removed=False, term=1)
     record = SimpleNamespace(uuid=b"u" * 16)
-    return SimpleNamespace(id=id, core=core, record=record, has_leader_contact=False)
+    return SimpleNamespace(
+        id=id, core=core, record=record, has_leader_contact=False, stop_reason=None
+    )
 
 
 class Others:
