@@ -32,6 +32,7 @@ GATE: Final = (
 )
 
 _PROCESSES: Final = "tests/processes/"
+_RESTARTS: Final = "tests/restarts/"
 _SIMULATION: Final = "tests/simulation/"
 _PROCEDURES: Final = tuple(
     f"{_PROCESSES}test_{name}.py"
@@ -85,7 +86,8 @@ RELEASE: Final = (
     _release_tests("procedures", 11, _PROCEDURES),
     _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
     _release_tests("release-sim", 15, (_SIMULATION,), dist="worksteal"),
-    _release_tests("release-rest", 6, ("tests/",), (_PROCESSES, _SIMULATION)),
+    _release_tests("restarts", 8, (_RESTARTS,), dist="worksteal"),
+    _release_tests("release-rest", 6, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS)),
     Suite("real", "make ci-real", 30),
     Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
     Suite("dist", "make dist DIST=.venv/dist-files", 9),
