@@ -124,15 +124,7 @@ def run(
     Raises:
         ConfigError, DataUnusable, DataInUse, CannotListen: As for `shardkv node`.
     """
-    environment = sources.environment()
-    named = {} if file is None else addresses(file, environment)
-    given = with_default_addresses(named | dict(flags), environment)
-    settings = sources.load(flags=given, environment=environment, file=file)
-    if not settings.config.seeds:
-        raise ConfigError(
-            "seeds must list the client addresses of the cluster's initial nodes, in the same "
-            f"order on every node; set {variable('seeds')}"
-        )
+    _, settings = _load_settings(flags, file)
     node_directory.reject_mount_point(directory)
     location_check.check(directory, new=not node_directory.exists(directory))
     lock = _lock_directory(directory)
@@ -147,9 +139,30 @@ def run(
             restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
         background = partial(_bootstrap, directory, bootstrap) if leads else None
-        return run_node(directory, flags=given, file=file, lifeline=lifeline, background=background)
+        return run_node(
+            directory,
+            flags=flags,
+            file=file,
+            lifeline=lifeline,
+            background=background,
+            derive_flags=lambda: _load_settings(flags, file)[0],
+        )
     finally:
         os.close(lock)
+
+
+def _load_settings(flags: Mapping[str, str], file: Path | None) -> tuple[dict[str, str], Settings]:
+    """Return the flags with all addresses, and the settings that apply without `node.yaml`."""
+    environment = sources.environment()
+    named = {} if file is None else addresses(file, environment)
+    given = with_default_addresses(named | dict(flags), environment)
+    settings = sources.load(flags=given, environment=environment, file=file)
+    if not settings.config.seeds:
+        raise ConfigError(
+            "seeds must list the client addresses of the cluster's initial nodes, in the same "
+            f"order on every node; set {variable('seeds')}"
+        )
+    return given, settings
 
 
 def with_default_addresses(

@@ -27,6 +27,7 @@ from shardkv.node.auth.audit import AuditEndpoint, AuditLog
 from shardkv.node.auth.audited_calls import AuditedCalls
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.node_tls import (
+    HIDDEN_REASON,
     NodeTls,
     advertised_addresses,
     certificate_problems,
@@ -191,9 +192,12 @@ class NodeAuth:
         """Whether this node also accepts another secret, as it does during a rotation."""
         return bool(self._secrets.accepted)
 
-    def warnings(self, now: float) -> tuple[str, ...]:
+    def warnings(self, now: float, *, show_paths: bool = True) -> tuple[str, ...]:
         """Return the warnings about certificates and secrets. `now` is a Unix time."""
-        return (*(self.tls.warnings(now) if self.tls is not None else ()), *self._secrets.problems)
+        found = self.tls.warnings(now, show_paths=show_paths) if self.tls is not None else ()
+        if self._secrets.problems and not show_paths:
+            return (*found, f"the node secret was not reloaded: {HIDDEN_REASON}")
+        return (*found, *self._secrets.problems)
 
     async def reload(self) -> None:
         """Return once the secret files are in effect, or `warnings` says why they are not."""

@@ -8,7 +8,7 @@ that is added to one of those is rehearsed too. `node/rehearser.py` decides when
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -75,15 +75,37 @@ class RestartChecks:
             config, is_restoring = await run_in_thread(self._check_directory)
             await self._check_new_ports(config)
             with _reporting(CREDENTIALS, problems):
-                credentials = await run_in_thread(lambda: load_credentials(self.directory, config))
+                credentials = await self._load_credentials(config)
                 has_peers = len(self.registered()) > 1
                 flaws = credentials.problems if has_peers else credentials.problems_without_peers
                 problems += [Problem(CREDENTIALS, text) for text in flaws]
                 if has_peers and not flaws:
                     failed = await self._connect(credentials, nodes)
-                if self.auth.secret and not credentials.secret:
-                    raise ConfigError(f"{self.directory / node_secret.FILE}: the file is missing")
+                if not credentials.secret:
+                    self._check_needs_no_secret(config)
         return Rehearsal(tuple(problems), tuple(failed), int(is_restoring))
+
+    async def _load_credentials(self, config: NodeConfig) -> Credentials:
+        tls = self.auth.tls
+        # Nodes do not use each other's HTTP ports. If the certificate in use does not cover that
+        # host either, as behind a proxy, a restart changes nothing. `NodeTls` warns about it.
+        if (
+            tls is not None
+            and config.http == self.running.http != OFF
+            and not tls.covers(config.http)
+        ):
+            config = replace(config, http=OFF)
+        return await run_in_thread(lambda: load_credentials(self.directory, config))
+
+    def _check_needs_no_secret(self, config: NodeConfig) -> None:
+        if self.auth.secret:
+            raise ConfigError(f"{self.directory / node_secret.FILE}: the file is missing")
+        # New connections cannot show this, because it affects the calls that this node receives.
+        if self.auth.authenticator.has_users and not (config.tls and config.tls_client_auth):
+            raise ConfigError(
+                "the cluster has users, so without tls_client_auth every node needs the same "
+                "secret in node_secret_file"
+            )
 
     def _check_directory(self) -> tuple[NodeConfig, bool]:
         """Return the settings of the next start, and whether it would continue a restore."""

@@ -26,7 +26,7 @@ from shardkv.process.checks import check_start
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.process.node import Node
 from shardkv.settings import sources
-from shardkv.settings.shared import with_override_warnings
+from shardkv.settings.shared import own_settings, with_override_warnings
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import TABLE, ConfigError, NodeConfig
 
@@ -52,6 +52,7 @@ def run(
     file: Path | None = None,
     lifeline: int | None = None,
     background: BackgroundWork | None = None,
+    derive_flags: Callable[[], Mapping[str, str]] | None = None,
 ) -> int:
     """Run the node in a directory until SIGINT or SIGTERM, and return the exit status.
 
@@ -60,13 +61,19 @@ def run(
         file: A settings file to use instead of the directory's `node.yaml`.
         lifeline: The read end of a pipe held by the parent. The node stops when the pipe closes.
         background: A background task to start, with the node's settings, once the node is running.
+        derive_flags: Returns further flags that depend on files, so every restart rehearsal calls
+            it again. By default, they are the settings in `node.yaml` that `file` does not replace.
 
     Raises:
         DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
     """
+
+    def load() -> Settings:
+        derived = _own_flags(directory, file) if derive_flags is None else derive_flags()
+        return load_settings(directory, {**derived, **flags}, file)
+
     lock = node_directory.NodeLock(directory)
     try:
-        load = partial(load_settings, directory, flags, file)
         identity, settings = check_start(directory, load)
         _open_log(directory, settings)
         if promotion.is_in_progress(directory, identity.node):
@@ -79,6 +86,12 @@ def run(
         return _run_logged(directory, settings, identity, load, lifeline, background)
     finally:
         lock.release()
+
+
+def _own_flags(directory: Path, file: Path | None) -> Mapping[str, str]:
+    if file is None:
+        return {}
+    return own_settings(directory / node_directory.SETTINGS_FILE, file, sources.environment())
 
 
 def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) -> Settings:

@@ -177,23 +177,26 @@ class StatusReporter:
         )
         if repaired and not show_details:
             repaired = (REPAIRED_FILES,)
-        tls = self.auth.tls
+        tls, warnings = self.auth.tls, self._warnings(show_details)
+        has_details = not show_details and (
+            problems or repaired or warnings != self._warnings(True)
+        )
         return SelfCheck(
             rehearsal._replace(problems=tuple(problems)[:PROBLEMS_MAX]),
-            warnings=(*self._warnings(), *repaired),
+            warnings=(*warnings, *repaired),
             certificate_expiry=0 if tls is None else max(0, int(tls.not_after())),
             accepts_two_secrets=int(self.auth.accepts_two_secrets),
-            has_details=int(not show_details and bool(problems or repaired)),
+            has_details=int(bool(has_details)),
         )
 
-    def _warnings(self) -> tuple[str, ...]:
+    def _warnings(self, show_paths: bool) -> tuple[str, ...]:
         authenticator = self.auth.authenticator
         is_open = not authenticator.has_table or authenticator.users.is_open
         return (
             *(warning for warning in self.settings.warnings if is_open or AUTH_HINT not in warning),
             *self.disk_space.warnings,
             *(layer.host.catch_up.warnings if (layer := self.components.replicas) else ()),
-            *self.auth.warnings(time.time()),
+            *self.auth.warnings(time.time(), show_paths=show_paths),
             *self._connection_warnings(),
         )
 

@@ -109,12 +109,12 @@ def read_reloadable(file: Path, label: str, *, is_public: bool = False) -> bytes
 
     A pipe is read only once, because a second read would block or find it empty.
     """
-    if file in _pipe_contents:
-        return _pipe_contents[file]
     try:
         is_pipe = stat.S_ISFIFO(file.stat().st_mode)
-    except (OSError, ValueError):  # `read_bytes` reports the cause.
-        is_pipe = False
+    except (OSError, ValueError):  # For any other file, `read_bytes` reports the cause.
+        is_pipe = file in _pipe_contents
+    if is_pipe and (cached := _pipe_contents.get(file)) is not None:
+        return cached
     if is_pipe and file in _regular_files:
         raise ConfigError(f"{label}: {display_name(file)}: was replaced by a pipe")
     data = read_bytes(file, label, is_public=is_public)
@@ -122,6 +122,7 @@ def read_reloadable(file: Path, label: str, *, is_public: bool = False) -> bytes
         _pipe_contents[file] = data
     else:
         _regular_files.add(file)
+        _pipe_contents.pop(file, None)
     return data
 
 

@@ -26,6 +26,7 @@ from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.node_tls")
 
+HIDDEN_REASON: Final = "`shardkv status` shows an operator why"
 DAY_SECONDS: Final = 86_400.0
 EXPIRY_WARNING_SECONDS: Final = 14 * DAY_SECONDS
 EXPIRY_WARNING_SHARE: Final = 0.25
@@ -104,6 +105,7 @@ class NodeTls:
         self._was_client = self._is_client()
         self._not_after = self._warn_from = 0.0
         self._problems: tuple[str, ...] = ()
+        self._names: Sequence[str] = ()
         self._validate()
         common = (reloader.context, self._port_context, reloader.flaw)
         self.clients = Tls(reloader.current, ask_clients, None, *common)
@@ -122,6 +124,7 @@ class NodeTls:
         periods = tls_contexts.chain_validity(self._validated)
         self._not_after = min((period.end for period in periods), default=inf)
         self._warn_from = min(map(_warning_time, periods), default=inf)
+        self._names = tls_contexts.certificate_names(self._validated)
         found = certificate_problems(self._validated, self._addresses)
         problems = found.as_server + (found.as_client if self._was_client else ())
         for problem in problems:
@@ -142,7 +145,12 @@ class NodeTls:
         self._validate_if_changed()
         return self._not_after
 
-    def warnings(self, now: float) -> tuple[str, ...]:
+    def covers(self, address: str) -> bool:
+        """Return whether the current certificate is valid for the host of an address."""
+        self._validate_if_changed()
+        return any(tls_contexts.covers(name, host_of(address)) for name in self._names)
+
+    def warnings(self, now: float, *, show_paths: bool = True) -> tuple[str, ...]:
         """Return the warnings for health reports. `now` is in seconds since the epoch."""
         self._validate_if_changed()
         found = [problem for problem in self._problems if EXPIRED not in problem]
@@ -154,7 +162,8 @@ class NodeTls:
                 "reject each other once it is expired"
             )
         if self._reloader.rejection_reason:
-            found.append(f"the new certificates were not loaded: {self._reloader.rejection_reason}")
+            reason = self._reloader.rejection_reason if show_paths else HIDDEN_REASON
+            found.append(f"the new certificates were not loaded: {reason}")
         return tuple(found)
 
     def http_context(self) -> ssl.SSLContext:

@@ -2,25 +2,47 @@
 
 import json
 import socket
+from contextlib import ExitStack
 
 import pytest
 
 from shardkv.cli.main import run
 from shardkv.cluster.backup.replication import PLAN_FILE, RestorePlan
-from shardkv.datadir import shard_count
+from shardkv.datadir import node_directory, shard_count
 from shardkv.node import rehearser
-from tests.support.threaded_nodes import threaded_node
+from shardkv.settings.values import ConfigError
+from tests.support import certs
+from tests.support.threaded_nodes import addresses, threaded_node, tls_settings
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 @pytest.fixture
-def node(tmp_path, monkeypatch):
+def start(tmp_path, monkeypatch):
     monkeypatch.setattr(rehearser, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(rehearser, "CONFIRM_SECONDS", 0.01)
-    with threaded_node(tmp_path / "n1", election_min_ms=400) as running:
+
+    def start_node(**settings):
+        running = stack.enter_context(threaded_node(tmp_path / "n1", **settings))
         monkeypatch.setenv("SHARDKV_ENDPOINTS", running.given["client"])
-        yield running
+        return running
+
+    with ExitStack() as stack:
+        yield start_node
+
+
+@pytest.fixture
+def node(start):
+    return start(election_min_ms=400)
+
+
+@pytest.fixture
+def tls(tmp_path, monkeypatch):
+    """Return a node's TLS settings, and give the commands a copy of its certificate."""
+    files = certs.Authority(tmp_path / "ca").sign("n1", ["IP:127.0.0.1"])
+    for name, value in certs.variables(files).items():
+        monkeypatch.setenv(name, value)
+    return tls_settings(certs.install(files, tmp_path / "tls"))
 
 
 def add_setting(line):
@@ -92,3 +114,71 @@ def test_every_signal_shows_the_warnings_of_the_health_endpoint(node, capsys):
     for command in (["status", "--json"], ["ctl", "wait"]):
         assert run(command) == 0
         assert f"n1: {warning}" in "".join(capsys.readouterr())
+
+
+def test_an_http_host_that_the_certificate_never_covered_is_only_a_warning(start, tls, capsys):
+    ports = addresses()
+    ports["http"] = ports["http"].replace("127.0.0.1", "localhost")
+    start(**tls, **ports)
+
+    assert run(["ctl", "wait", "--timeout", "3"]) == 0
+    assert "cannot connect to http" in capsys.readouterr().err
+
+
+def test_only_operators_see_the_paths_of_rejected_credentials(start, tls, tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.settings.tls.RELOAD_CHECK_SECONDS", 0)
+    node = start(**tls)
+    (node.directory / "node.secret.accepted").write_text("short")
+    tls["tls_key"].rename(tmp_path / "moved.key")
+
+    async def reports():
+        await node.node._auth.reload()
+        return [node.node._status.self_check(details) for details in (False, True)]
+
+    public, full = node.run(reports())
+    assert sum(str(tmp_path) in warning for warning in full.warnings) == 2
+    assert str(tmp_path) not in repr(public)
+    assert public.has_details
+
+
+def test_a_node_with_users_needs_client_certificates_or_a_secret(start, tls, tmp_path, capsys):
+    node = start(**tls)
+    assert run(["user", "add", "ops", "--operate", "--token", str(tmp_path / "token")]) == 0
+    assert run(["ctl", "wait"]) == 0
+    node.flags["tls_client_auth"] = "false"
+
+    assert run(["ctl", "wait", "--timeout", "1"]) == 3
+    assert "node_secret_file" in capsys.readouterr().err
+
+
+@pytest.fixture
+def loader_of(tmp_path, monkeypatch):
+    """Return the function with which a command that has `--config` would reload its settings."""
+    loaders = []
+
+    def record(_directory, _settings, _identity, load, *_):
+        loaders.append(load)
+        return 0
+
+    def run_command(command, file):
+        assert run([command, "--data", str(tmp_path / "n1"), "--config", str(file)]) == 0
+        return loaders.pop()
+
+    monkeypatch.setattr("shardkv.process.run._run_logged", record)
+    monkeypatch.setattr("shardkv.process.run._open_log", lambda *_: None)
+    monkeypatch.setattr("shardkv.cli.nodes.make_streams_nonblocking", lambda: None)
+    settings = {"node": "n1", **addresses()}
+    node_directory.create(tmp_path / "n1", cluster=b"c" * 16, settings=settings, generated_id=True)
+    return run_command
+
+
+def test_auto_rehearses_with_the_edited_addresses_of_its_file(loader_of, tmp_path):
+    file = tmp_path / "shared.yaml"
+    file.write_text("node: n1\nclient: 127.0.0.1:7400\nseeds: ['127.0.0.1:7400']\n")
+    load = loader_of("auto", file)
+
+    file.write_text(file.read_text().replace("7400", "7500"))
+    assert load().config.peer == "127.0.0.1:7501"
+    file.write_text("node: n1\nclient: 127.0.0.1:7400\n")
+    with pytest.raises(ConfigError, match="seeds"):
+        load()

@@ -116,6 +116,9 @@ def test_a_pipe_is_read_only_once(tmp_path: Path) -> None:
         assert [node_secret.read(tmp_path) for _ in range(2)] == [OLD, OLD]
     finally:
         os.close(reader)
+    (tmp_path / "node.secret").unlink()
+    node_secret.write(tmp_path, NEW)
+    assert node_secret.read(tmp_path) == NEW, "a file that replaces the pipe revokes its secret"
 
 
 def test_a_file_that_became_a_pipe_does_not_block_the_node(node: Node, tmp_path: Path) -> None:
