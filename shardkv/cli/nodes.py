@@ -52,7 +52,7 @@ from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources, table, values
-from shardkv.settings.shared import check_shareable, own_settings
+from shardkv.settings.shared import check_shareable
 from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError, NodeConfig
 
 INIT_ONLY = ("node", "shards")
@@ -145,9 +145,6 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     location_check.check(data, new=False)
     make_streams_nonblocking()
     given = {key: text for key, text in flags.items() if text is not None}
-    if file is not None:
-        own = data / node_directory.SETTINGS_FILE
-        given = own_settings(own, file, sources.environment()) | given
     with port_conflict_hint(PORT_FLAGS_HINT):
         return run(data.absolute(), flags=given, file=file, lifeline=lifeline)
 

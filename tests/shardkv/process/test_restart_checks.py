@@ -182,3 +182,13 @@ def test_auto_rehearses_with_the_edited_addresses_of_its_file(loader_of, tmp_pat
     file.write_text("node: n1\nclient: 127.0.0.1:7400\n")
     with pytest.raises(ConfigError, match="seeds"):
         load()
+
+
+def test_a_node_with_a_shared_file_still_needs_its_own(loader_of, tmp_path):
+    file = tmp_path / "shared.yaml"
+    file.write_text("log_level: info\n")
+    load = loader_of("node", file)
+
+    (tmp_path / "n1" / "node.yaml").unlink()
+    with pytest.raises(ConfigError, match="missing required key node"):
+        load()
