@@ -76,7 +76,11 @@ def inode_usage(path: Path) -> tuple[int, int]:
     """Return the free and total inodes of a volume, or zeros if it reports no limit."""
     if sys.platform != "win32":
         volume = os.statvfs(path)
-        if 0 <= volume.f_favail <= volume.f_files:  # Some file systems use -1 for "unknown".
+        # Some file systems report 0 or -1 free inodes to mean "unknown".
+        if volume.f_files and not volume.f_favail:
+            with suppress(OSError), tempfile.TemporaryFile(dir=path):
+                return 0, 0
+        if 0 <= volume.f_favail <= volume.f_files:
             return volume.f_favail, volume.f_files
     return 0, 0
 

@@ -227,6 +227,10 @@ class LargeValues:
         """
         self.discard(key, delete)
         if not file_checks.is_dir(self._directory):
+            is_database_gone = not file_checks.is_dir(self._directory.parent)
+            if is_database_gone and not value.startswith(REFERENCE_PREFIX):
+                put(key, value)  # A failure would end the process, which has the only copy.
+                return len(value)
             self._directory.mkdir(mode=0o700)
             sync_directory(self._directory.parent)
             self.used = True

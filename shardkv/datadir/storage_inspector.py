@@ -65,11 +65,13 @@ class StorageInspector:
         except OSError:  # An inspection reports it.
             return []
 
-    def inspect(self, thorough: bool) -> list[Damage]:
+    def inspect(self, thorough: bool, is_suspected: bool = False) -> list[Damage]:
         """Return all damage. This blocks, and only one thread may call it.
 
         Args:
             thorough: Whether to look for changes inside files too.
+            is_suspected: Whether to do so at least for the WAL and each MANIFEST. Syncs wait for
+                such a check, so it leaves out tables and large values, which may be gigabytes.
 
         Raises:
             OSError: The process is out of file descriptors, so nothing is known.
@@ -77,7 +79,7 @@ class StorageInspector:
         started = thread_time()
         found: list[Damage] = []
         try:
-            found.extend(self._inspect_location() or self._inspect_files(thorough))
+            found.extend(self._inspect_location() or self._inspect_files(thorough, is_suspected))
         except OSError as error:
             if open_files_hint(error):
                 raise
@@ -99,14 +101,14 @@ class StorageInspector:
             return [Damage(self.directory, MISSING, advice=advice)]
         return []
 
-    def _inspect_files(self, thorough: bool) -> Iterator[Damage]:
+    def _inspect_files(self, thorough: bool, is_suspected: bool) -> Iterator[Damage]:
         for database in self.databases:
             if damaged := database.inspect_directory():
                 yield from damaged
                 continue
             if database is self.log:
-                yield from self.wal.inspect(thorough)
-            yield from database.inspect_files(thorough)
+                yield from self.wal.inspect(thorough or is_suspected)
+            yield from database.inspect_files(thorough, is_suspected)
         for slot in self._slots:
             yield from slot.inspect()
         yield from self._lock.inspect()

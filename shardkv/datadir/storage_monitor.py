@@ -51,6 +51,8 @@ ALARM_CPU_SHARE: Final = 0.05
 """The same for those that look whether reported damage has been undone."""
 SETTLE_SECONDS: Final = 0.05
 """The pause before a repair, in which a command such as `rm -r` or `mv` can finish."""
+SETTLE_ROUNDS: Final = 10
+"""The limit on such pauses, because a busy database changes its directory too."""
 REPAIR_ROUNDS: Final = 4
 """A directory, its files and its WAL are repaired one after another."""
 ROTATE_SECONDS: Final = 10.0
@@ -83,7 +85,7 @@ class StorageMonitor:
         self._turn = asyncio.Lock()
         self._checks: set[asyncio.Task[None]] = set()
         self._is_durable = True
-        self._is_closed = False
+        self._is_closing = self._is_closed = False
         self._suspicions = self._suspicions_checked = 0
         """Syncs wait while these differ. A check covers the suspicions raised before its start."""
         self._repaired_at: dict[str, float] = {}
@@ -117,7 +119,7 @@ class StorageMonitor:
         if self._is_closed:
             return
         self._timer.cancel()
-        self._rotate_from = -inf
+        self._is_closing = True
         self._start_check(thorough=True)
         while self._checks:
             await asyncio.wait(self._checks)
@@ -173,7 +175,7 @@ class StorageMonitor:
     def _inspect_if_suspicious(self) -> "asyncio.Future[None] | None":
         if self._suspicions == self._suspicions_checked or not self._is_durable:
             return None
-        return self._start_check(thorough=True)
+        return self._start_check(thorough=False)
 
     def _poll(self) -> None:
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
@@ -182,7 +184,7 @@ class StorageMonitor:
         if not self._log_disk.pending_syncs:
             self._quick_check()
         if self._is_durable and self._suspicions != self._suspicions_checked:
-            self._start_check(thorough=True)
+            self._start_check(thorough=False)
         elif self.alarms or not self._is_durable:
             if self._loop.time() >= self._retry_from:
                 self._start_check(thorough=True)
@@ -207,30 +209,33 @@ class StorageMonitor:
                 return
             suspicions = self._suspicions
             is_suspected = suspicions != self._suspicions_checked
+            thorough = thorough or bool(self.alarms)  # No other check may clear an alarm.
             try:
-                self._publish(
-                    await self._inspect_and_repair(thorough or is_suspected, is_suspected)
-                )
+                self._publish(await self._inspect_and_repair(thorough, is_suspected))
                 self._suspicions_checked = suspicions
             except StorageFailed:  # The database has reported it.
                 self._is_durable = False
             except Exception as error:
                 if self._suspicions != self._suspicions_checked:
                     self._is_durable = False
+                    self.alarms = self.alarms or (
+                        f"{self._inspector.directory} cannot be checked, so client writes are "
+                        f"rejected for now. {open_files_hint(error) or error_text(error)}",
+                    )
                 if not open_files_hint(error):
                     raise
                 log.warning("cannot check the data files: %s", error_text(error))
             self._retry_from = self._loop.time() + self._inspector.cpu_seconds / ALARM_CPU_SHARE
-            if not thorough:
+            if not (thorough or is_suspected):
                 self._inspect_from = self._loop.time() + self._inspector.cpu_seconds / CPU_SHARE
 
     async def _inspect_and_repair(self, thorough: bool, is_suspected: bool) -> list[Damage]:
         inspect = self._inspector.inspect
         with suppress(OSError):  # The inspection reports it.
             self._wal.follow_rotation()
-        found = await self._in_thread(partial(inspect, thorough))
+        found = await self._in_thread(partial(inspect, thorough, is_suspected))
         if found:
-            await asyncio.sleep(SETTLE_SECONDS)
+            await self._settle()
             found = await self._in_thread(partial(inspect, True))
         for _ in range(REPAIR_ROUNDS):
             repaired, found = await self._repair(found)
@@ -238,13 +243,27 @@ class StorageMonitor:
                 break
             found = await self._in_thread(partial(inspect, True))
             self._record_repairs(repaired)
-        if thorough and not found and self._inspector.wal.has_unverified_records:
+        if (thorough or is_suspected) and not found and self._inspector.wal.has_unverified_records:
             await self._rotate_wal(is_suspected)
+        for database in self._inspector.databases:
+            if not found and database.values.has_unverified_files:
+                await self._flush(database)
         return found
+
+    async def _settle(self) -> None:
+        """Wait until the directories stop changing. A restored file would make `rm -r` fail."""
+        for _ in range(SETTLE_ROUNDS):
+            before = self._inspector.directory_times()
+            await asyncio.sleep(SETTLE_SECONDS)
+            if self._inspector.directory_times() == before:
+                return
 
     async def _rotate_wal(self, is_urgent: bool) -> None:
         """Make the WAL unnecessary, which is cheaper than verifying a long one."""
-        if is_urgent or self._loop.time() >= self._rotate_from:
+        if is_urgent or self._is_closing:
+            # The compaction thread may be busy, and Python 3.12 cannot start it from `atexit`.
+            await self._flush(self._inspector.log)
+        elif self._loop.time() >= self._rotate_from:
             self._rotate_from = self._loop.time() + ROTATE_SECONDS
             with suppress(CompactionDeferred):  # Low disk space has its own alarm.
                 await self._log_disk.space.check_free_space()

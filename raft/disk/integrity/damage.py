@@ -29,7 +29,7 @@ class Damage(NamedTuple):
     path: Path
     cause: str
     """The rest of a sentence whose subject is the path."""
-    repair: Callable[[], None] | None = None
+    repair: Callable[[], object] | None = None
     """Undoes the damage, or raises `OSError`."""
     needs_flush: bool = False
     """Whether a flush of the database makes the file unnecessary."""
@@ -81,11 +81,13 @@ def probe_directory(directory: Path) -> None:
     (directory / TEMP_NAME).unlink(missing_ok=True)
 
 
-def set_aside(path: Path) -> None:
-    """Rename what is at `path`, if anything, because it may belong to another store."""
+def set_aside(path: Path) -> Path:
+    """Rename anything at `path`, which may belong to another store, and return its new name."""
+    names = (Path(f"{path}.replaced-{number}") for number in count(1))
+    aside = next(name for name in names if not file_checks.lexists(name))
     if file_checks.lexists(path):
-        names = (Path(f"{path}.replaced-{number}") for number in count(1))
-        path.rename(next(name for name in names if not file_checks.lexists(name)))
+        path.rename(aside)
+    return aside
 
 
 @contextmanager

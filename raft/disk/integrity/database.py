@@ -20,7 +20,7 @@ from raft.disk.integrity.damage import (
 )
 from raft.disk.integrity.locks import LockFile
 from raft.disk.integrity.manifest import Manifest
-from raft.disk.integrity.tables import Tables
+from raft.disk.integrity.tables import Tables, table_name
 from raft.disk.integrity.value_files import ValueFiles
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_files import LOCK_FILE, SET_ASIDE, lock_directory
@@ -41,7 +41,7 @@ class DatabaseFiles:
         self._opened = os.fstat(disk.directory_fd)
         self._lock = LockFile(disk.path / LOCK_FILE)
         self._tables = Tables(disk)
-        self._values = ValueFiles(disk, other)
+        self.values = ValueFiles(disk, other)
         self._is_incomplete = False  # whether tables are lost, which would fail a compaction
         self.manifest = Manifest(disk.path)
 
@@ -78,29 +78,45 @@ class DatabaseFiles:
         denied = check_access(self.path, DIRECTORY_ACCESS)
         return [damage._replace(blocks_writes=True) for damage in denied]  # No flush can run.
 
-    def inspect_files(self, thorough: bool) -> Iterator[Damage]:
+    def inspect_files(self, thorough: bool, is_suspected: bool) -> Iterator[Damage]:
         yield from self._lock.inspect()
         tables = list(self._tables.inspect(thorough))
         self._is_incomplete = any(damage.blocks_writes for damage in tables)
         yield from tables
-        yield from self.manifest.inspect(thorough)
+        yield from self.manifest.inspect(thorough or is_suspected)
         denied = check_access(self.path / large_values.DIRECTORY, DIRECTORY_ACCESS)
-        yield from denied or self._values.inspect(thorough)
+        yield from denied or self.values.inspect(thorough)
         if thorough:
             yield from check_access(self.path / "LOCK", os.R_OK | os.W_OK)  # LevelDB's own lock
             yield from check_access(self.path / SET_ASIDE, DIRECTORY_ACCESS)
             yield from check_file_creation(self.path)
 
     def _create_directory(self) -> None:
-        """Start again with an empty directory. The next inspection restores its files."""
+        """Start again with a new directory. The next inspection restores its files."""
         self._is_incomplete = True
-        set_aside(self.path)
+        aside = set_aside(self.path)
         self.path.mkdir(mode=0o700)
         sync_directory(self.path.parent)
         new = lock_directory(self.path)
         os.dup2(new, self.disk.directory_fd, inheritable=False)
         release_lock(new, unlock=False)
         self._opened = os.fstat(self.disk.directory_fd)
+        self._link_immutable_files(aside)
+
+    def _link_immutable_files(self, source: Path) -> None:
+        """Take the needed files that `source` has, because memory may hold no copy of them."""
+        large = self.disk.large_values
+        needed = [self.path / table_name(number) for number in self.disk.live_tables()]
+        needed += map(large.file_path, large.needed.copy())
+        directories = {self.path}
+        for path in needed:
+            copy = source / path.relative_to(self.path)
+            if file_checks.is_file(copy):
+                path.parent.mkdir(mode=0o700, exist_ok=True)
+                os.link(copy, path)
+                directories.add(path.parent)
+        for directory in directories:
+            sync_directory(directory)
 
 
 def check_file_creation(directory: Path) -> list[Damage]:

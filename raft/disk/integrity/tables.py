@@ -4,6 +4,7 @@ A table never changes, so it is read only if its status has changed. LevelDB map
 into memory, from where a deleted one can be written again.
 """
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -35,6 +36,10 @@ SCRATCH_DIRECTORY: Final = ".shardkv-verify"
 _LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7  # tags in a MANIFEST record
 
 
+def table_name(number: int) -> str:
+    return f"{number:06d}.ldb"
+
+
 class Tables:
     """The tables of an open database."""
 
@@ -57,7 +62,7 @@ class Tables:
         names = set(os.listdir(self._disk.path))  # noqa: PTH208 - only the names are needed
         found: list[tuple[int, Damage]] = []
         for number, size in live.items():
-            name = f"{number:06d}.ldb"
+            name = table_name(number)
             seen, is_intact = self._verdicts.get(number, (None, False))
             if seen is not None and is_intact:
                 is_intact = (
@@ -82,6 +87,12 @@ class Tables:
                 self._verdicts[number] = fingerprint(status), is_intact
         except FileNotFoundError:
             return [Damage(path, MISSING, repair)]
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            # It may only have been touched, and deletes must keep working on a full disk.
+            cause = f"has changed and cannot be verified ({error_text(error)})"
+            return [Damage(path, cause, advice="Free some disk space", blocks_writes=False)]
         if is_intact:
             self._unmapped.discard(number)
             return []

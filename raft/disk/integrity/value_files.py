@@ -30,12 +30,15 @@ class ValueFiles:
     def __init__(self, disk: LevelDB, other: LevelDB) -> None:
         self._disk, self._large, self._other = disk, disk.large_values, other.large_values
         self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}  # for files that have changed
+        self.has_unverified_files = False
+        """Whether the last inspection found a changed obsolete file, whose checksum is unknown."""
 
     def inspect(self, thorough: bool) -> Iterator[Damage]:
         """Check that all needed files exist, and if `thorough`, that they are unchanged.
 
         A file that is needed before and after a check was needed throughout.
         """
+        self.has_unverified_files = False
         needed = self._large.needed.copy()
         self._verdicts = {n: verdict for n, verdict in self._verdicts.items() if n in needed}
         suspects: list[tuple[int, os.stat_result | None]] = []
@@ -56,7 +59,10 @@ class ValueFiles:
             key, path = keys.get(number), self._large.file_path(number)
             if status is not None and key is not None and self._is_intact(number, key, status):
                 continue
-            if number in self._large.needed:
+            _, size, _ = needed[number]
+            if key is None and status is not None and status.st_size == size:
+                self.has_unverified_files = True  # It may only have been touched.
+            elif number in self._large.needed:
                 repair = None
                 if key is not None and needed[number] in links:
                     source = self._other.file_path(links[needed[number]])
@@ -75,7 +81,7 @@ class ValueFiles:
             read_content(self._large.file_path(number), reference)
             is_intact = True
         except ValueDamaged as error:
-            if isinstance(error.__cause__, OSError):
+            if isinstance(error.__cause__, OSError) and number in self._large.needed:
                 raise error.__cause__ from None
             is_intact = False
         self._verdicts[number] = fingerprint(status), is_intact

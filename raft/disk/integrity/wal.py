@@ -28,15 +28,18 @@ class WalStatus:
         self._path = ""
         self._seen: os.stat_result | None = None
         self._rewrites = -1  # `DatabaseSpace.rewrites` when `_seen` was taken after a sync
+        self._can_find_writer = writer_of(newest_wal(disk.path) or disk.path) is not None
         self.follow_rotation()
 
     def follow_rotation(self) -> bool:
-        """Switch to the newest WAL file, and return whether that is a different one."""
+        """Switch to the newest WAL file, and return whether LevelDB has started a new one."""
         newest = newest_wal(self._disk.path)
         if newest is None or str(newest) == self._path:
             return False
-        self._path, self._seen, self._rewrites = str(newest), newest.stat(), -1
-        return True
+        status = newest.stat()
+        is_replaced = self._can_find_writer and writer_of(newest) is None
+        self._path, self._seen, self._rewrites = str(newest), None if is_replaced else status, -1
+        return not is_replaced
 
     def expect_change(self) -> None:
         """Record a sync after which `looks_intact` is not called."""

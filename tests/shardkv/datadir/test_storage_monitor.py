@@ -5,18 +5,21 @@ the damage makes it healthy again. A crash is simulated by opening a copy of the
 """
 
 import asyncio
+import errno
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 import shardkv
+from labrpc.system.files import inode_usage
 from raft.disk.integrity import damage as file_damage
-from raft.disk.integrity import manifest
+from raft.disk.integrity import manifest, tables
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.records import APPLICATION
 from raft.errors import DataInUse
@@ -380,3 +383,135 @@ def test_embedded_store_without_its_directory_serves_only_reads(tmp_path: Path) 
             store.delete("a key of a shard without a session")
         assert store.get("key") == b"value"
     assert not path.exists()
+
+
+def touch_all(directory: Path) -> None:
+    for path in directory.rglob("*"):
+        os.utime(path, (1, 1))
+
+
+def test_wal_that_is_replaced_right_after_a_flush_loses_no_write(directory: Path) -> None:
+    async def scenario() -> None:
+        async with running(directory) as node:
+            await node.databases.log_disk.flush()
+            damage(node, "log/*.log", replace_with_copy)
+            await node.log()
+            await node.check_restart()
+
+    asyncio.run(scenario())
+
+
+def test_touched_tables_neither_delay_nor_block_writes(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    verify = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    monkeypatch.setattr(tables, "_is_readable", verify)
+
+    async def scenario() -> None:
+        async with running(directory) as node:
+            touch_all(directory)
+            await node.log()
+            verify.assert_not_called()
+            assert "No space" in " ".join(await node.databases.restart_problems())
+            assert node.databases.monitor.is_durable()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_changed_obsolete_value_is_dropped_silently(directory: Path, is_damaged: bool) -> None:
+    async def scenario() -> None:
+        async with running(directory, large=True) as node:
+            touch_all(directory)
+            if is_damaged:
+                damage(node, "data/large/*", flip_bit)
+            node.stored = dict.fromkeys(node.stored, b"small")
+            node.databases.data_disk.write(list(node.stored.items()))
+            await node.databases.data_disk.space.drain_buffer()
+            assert await node.databases.restart_problems() == []
+            assert node.databases.warnings == ()
+        await node.check_restart()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("name", ["log", "data"])
+def test_database_replaced_by_its_copy_keeps_files_that_are_not_in_memory(
+    directory: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tables, "read_mapped_file", Mock(return_value=None))
+
+    async def scenario() -> None:
+        async with running(directory, large=True) as node:
+            damage(node, name, replace_with_copy)
+            assert await node.databases.restart_problems() == []
+            await node.check_restart()
+
+    asyncio.run(scenario())
+
+
+def test_lack_of_descriptors_is_named_if_it_blocks_writes(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with running(directory) as node:
+            await node.databases.log_disk.flush()
+            with monkeypatch.context() as patch:
+                patch.setattr(Path, "iterdir", Mock(side_effect=OSError(errno.EMFILE, "")))
+                await node.log()
+            assert "ulimit -n" in " ".join(node.databases.alarms)
+            assert await node.databases.restart_problems() == []
+            assert node.databases.monitor.is_durable()
+
+    asyncio.run(scenario())
+
+
+def test_no_file_is_restored_while_the_store_is_being_deleted(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remaining = [".", "data", "log"]
+
+    async def delete_more(_: float) -> None:
+        if remaining:
+            shutil.rmtree(directory / remaining.pop())
+
+    async def scenario() -> None:
+        async with running(directory, large=True) as node:
+            damage(node, "log/CURRENT", delete)
+            with monkeypatch.context() as patch:
+                patch.setattr(asyncio, "sleep", delete_more)
+                await node.databases.restart_problems()
+            assert node.databases.warnings == ()
+
+    asyncio.run(scenario())
+
+
+def test_zero_free_inodes_count_only_if_no_file_can_be_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_files=100, f_favail=0))
+    assert inode_usage(tmp_path) == (0, 0)
+    monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.ENOSPC, "")))
+    assert inode_usage(tmp_path) == (0, 100)
+
+
+def test_shutdown_needs_no_new_thread(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = Mock(side_effect=RuntimeError("can't create new thread at interpreter shutdown"))
+
+    async def scenario() -> None:
+        async with running(directory) as node:
+            await node.log(100_000)
+            monkeypatch.setattr("labrpc.system.threads.StorageThread.start", start)
+
+    asyncio.run(scenario())
+    start.assert_not_called()
+
+
+def test_large_value_written_right_after_its_database_is_deleted_survives(directory: Path) -> None:
+    async def scenario() -> None:
+        async with running(directory) as node:
+            damage(node, "log", delete)
+            await node.log(LARGE_BYTES)
+            await node.check_restart()
+
+    asyncio.run(scenario())
