@@ -27,6 +27,7 @@ from tests.support.processes import (
     environment,
     wait_for,
 )
+from tests.support.timeouts import Stopwatch
 
 GROUPS: Final = (0, 1)
 """The controller and the only data group."""
@@ -296,7 +297,9 @@ class SecureCluster:
                 assert node.is_running(), f"{node.name} cannot start: {node.output.read_text()}"
             return all(map(self.is_ready, nodes))
 
-        wait_for(are_ready, "the started nodes being ready", START_SECONDS, pause=0.1)
+        watch = Stopwatch()
+        wait_for(are_ready, "the started nodes being ready", START_SECONDS, pause=0.2)
+        print(f"{', '.join(node.name for node in nodes)} started in {watch.seconds():.1f} s")
 
     def presented_certificate(self, node: Node) -> bytes:
         """Return the certificate that a new HTTPS connection receives, in DER format."""

@@ -107,10 +107,12 @@ class Oracle:
             if node.name not in report:
                 return None
             # `ctl wait` cannot ask this node, so the cause must be in the node's own output.
+            last_output = node.output.read_text()
             self.cluster.start(node)
             wait_for(lambda: not node.is_running() or self.cluster.is_ready(node), "the startup")
-            report = node.output.read_text()
+            report = last_output + node.output.read_text()
             print(f"{node.name} had exited, and was started again: {report}")
+            assert re.search(damage.cause, report), f"{node.name} exited without naming the cause"
         for line in FINDING_SEPARATOR.split(report):
             if re.search(rf"\b{node.name}\b", line) and re.search(damage.cause, line):
                 if damage.undo is not None and UNDO_ADVICE.search(line):
