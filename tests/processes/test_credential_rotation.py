@@ -127,6 +127,6 @@ def test_a_node_with_the_files_of_another_ca_is_named_and_recovers(tmp_path: Pat
         assert wait().status == 0
 
         install(wrong, tmp_path)
-        wait_for(lambda: "its tls_cert" in wait("--timeout", "2").err, "the cause")
+        wait_for(lambda: "tls_ca of n3" in wait("--timeout", "2").err, "the cause")
         install(right, tmp_path)
         assert wait().status == 0
