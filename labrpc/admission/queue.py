@@ -227,6 +227,8 @@ class AdmissionQueue:
     # Scheduling
 
     def _is_light(self, cost: int, caller: Caller, now: float) -> bool:
+        if caller.source is None:  # HTTP and Redis identify only the requests that have to wait.
+            return False
         throughput = self.limit.usual_throughput
         is_light = self._light_sources.record(caller.source, cost, throughput, now)
         return is_light and cost <= LIGHT_COST and caller.priority == NORMAL

@@ -288,6 +288,7 @@ async def test_only_a_light_source_skips_a_full_queue():
     assert queue.try_admit(4000, Caller("busy"))
 
     assert queue.try_admit(2, Caller("busy")) is None
+    assert queue.try_admit(2, Caller()) is None
     assert queue.try_admit(2, Caller("light")).is_light
     assert queue.try_admit(2, Caller("light", deadline=now())) is None
     assert queue.try_admit(2, Caller("light", priority=BULK)) is None
