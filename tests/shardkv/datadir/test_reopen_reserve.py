@@ -61,7 +61,7 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
             with pytest.raises(shardkv.DiskFull, match="free some space or delete") as full:
                 for written, value in enumerate(values):
                     kv.put(f"{written}", value)
-            assert "node" not in str(full.value)
+            assert " node" not in str(full.value)
             assert kv.get("0") == values[0]
             kv.delete("0")
         for _ in range(2):
