@@ -230,7 +230,7 @@ def apply(
         return
     text = f"group {gid} recovered from {node}"
     text += f", in configuration {number}" if number else ""
-    sys.stdout.write(text + (f", on {','.join(names)}" if names else "") + "\n")
+    click.echo(text + (f", on {','.join(names)}" if names else ""))
     if not names:
         click.echo(
             f"the group has only one voter; to add more, run: shardkv ctl recover apply {gid} "
