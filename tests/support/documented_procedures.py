@@ -207,8 +207,6 @@ class Reader:
             if matches(prints, said):
                 return
             output = done.stdout
-            if done.returncode and "2> progress" in line:
-                output += "".join((self.directory / "progress").read_text().splitlines(True)[-1:])
             early = re.search("no node|unknown node|not responding|may still be starting", output)
             assert (early or self.patient) and time.monotonic() < deadline, (
                 f"$ {line}\nprinted\n{output}and the page says\n" + "\n".join(prints)
