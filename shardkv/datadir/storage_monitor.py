@@ -71,7 +71,7 @@ class StorageMonitor:
 
     Attributes:
         alarms: The damage that the last check found and could not repair.
-        last_resort: What an alarm advises if a file is lost for good.
+        last_resort: What an alarm advises if a file is permanently lost.
     """
 
     def __init__(self, inspector: StorageInspector) -> None:

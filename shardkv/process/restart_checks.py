@@ -2,7 +2,10 @@
 
 A running node keeps working with files and connections that it could never open again. So each
 step here begins with what is on disk now, and calls the function that startup calls. A condition
-that is added to one of those is rehearsed too. `node/rehearser.py` decides when this runs.
+that is added to one of those is rehearsed too. The databases are the exception: LevelDB cannot open
+one twice, so `datadir/storage_monitor.py` inspects their files instead.
+
+`node/rehearser.py` decides when this runs.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Guards the MANIFEST, which lists a database's tables, and CURRENT, which names the MANIFEST.
 
-LevelDB writes both anew only when it opens a database, and then appends to the MANIFEST through
+LevelDB rewrites both only when it opens a database, and then appends to the MANIFEST through
 one descriptor. A repair writes a new file and makes that descriptor refer to it.
 """
 

@@ -32,7 +32,7 @@ def append(rows: Rows, parent: Ancestor) -> str:
 def other_clusters(cluster: str, ancestors: Iterable[str], found: Iterable[str]) -> dict[str, str]:
     """Return a warning, by ID, for each of the clusters in `found` that is another cluster.
 
-    This is the rule for scheduled and continuous backups alike. A cluster continues the backups of
+    This is the rule for both scheduled and continuous backups. A cluster continues the backups of
     those that it was restored from. Beside any other cluster's backups, the newest one may not have
     the data that the operator wants, as when the nodes came back empty. The backup is still taken,
     because the new cluster may be the one that matters.
