@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import math
 import os
 import platform
 import statistics
@@ -39,6 +40,12 @@ def memory_megabytes(pid: int, name: str = "RssAnon") -> float:
         if line.startswith(f"{name}:"):
             return int(line.split()[1]) * 1024 / 1e6
     raise KeyError(name)
+
+
+def written_bytes(pid: int) -> int:
+    """Return the number of bytes that a process has written to files on a disk."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])
 
 
 class CpuWatch:
@@ -106,6 +113,13 @@ def quantile(values: Sequence[float], share: float) -> float:
     """Return the `share` quantile (0 to 1) of the values, or 0 if there are none."""
     ordered = sorted(values)
     return ordered[min(int(len(ordered) * share), len(ordered) - 1)] if ordered else 0.0
+
+
+def positive(text: str) -> float:
+    """Parse an option that must be a positive number."""
+    if not 0 < (number := float(text)) < math.inf:
+        raise argparse.ArgumentTypeError("must be a positive number")
+    return number
 
 
 def save(name: str, options: argparse.Namespace | Mapping[str, Any], **fields: Any) -> Path:

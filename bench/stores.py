@@ -275,6 +275,7 @@ class Etcd(Cluster):
     """etcd with default settings, apart from a larger storage quota."""
 
     name = ETCD
+    quota_bytes: ClassVar = ETCD_QUOTA_BYTES
     grpc_methods: ClassVar = {"put": "/etcdserverpb.KV/Put", "get": "/etcdserverpb.KV/Range"}
 
     def __init__(
@@ -323,7 +324,7 @@ class Etcd(Cluster):
             "--initial-advertise-peer-urls", peers[node],
             "--initial-cluster", ",".join(f"e{n}={url}" for n, url in enumerate(peers)),
             "--logger", "zap", "--log-level", "error",
-            "--quota-backend-bytes", str(ETCD_QUOTA_BYTES),
+            "--quota-backend-bytes", str(self.quota_bytes),
         ]  # fmt: skip
         if self.tls:
             command += [
@@ -391,6 +392,12 @@ class Etcd(Cluster):
         for batch in _batches():
             puts = [{"request_put": _etcd_put(key, value)} for key, value in batch]
             self._json(leader, "/v3/kv/txn", {"success": puts}, headers)
+
+    def compact(self) -> None:
+        """Start discarding all old revisions in the background."""
+        leader = self.leader()
+        revision = self._json(leader, "/v3/maintenance/status", {})["header"]["revision"]
+        self._json(leader, "/v3/kv/compaction", {"revision": revision})
 
     def kill(self, node: int) -> None:
         self._processes[node].kill()

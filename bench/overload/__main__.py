@@ -10,7 +10,6 @@ its results, unless it has `--publish` or `--out`. The CPU quota needs writable 
 
 import argparse
 import json
-import math
 import shutil
 import signal
 import sys
@@ -22,7 +21,7 @@ from typing import Any, Final
 from bench import report
 from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
 from bench.cpu_quota import QuotaUnavailable
-from bench.measuring import RESULTS, about, save
+from bench.measuring import RESULTS, about, positive, save
 from bench.overload.deployment import deployed
 from bench.overload.experiment import Experiment
 from bench.overload.workload import OPERATIONS
@@ -43,12 +42,6 @@ QUOTA_MIN: Final = 0.05
 VALUE_BYTES_MAX: Final = 1024**2
 
 
-def _positive(text: str) -> float:
-    if not 0 < (number := float(text)) < math.inf:
-        raise argparse.ArgumentTypeError("must be a positive number")
-    return number
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "python -m bench.overload",
@@ -60,21 +53,21 @@ def _parser() -> argparse.ArgumentParser:
     add("--operation", choices=OPERATIONS, default="put", help="a transaction writes two keys")
     for flag, kind, default, text in (
         ("--value-bytes", int, VALUE_BYTES, "the size of each value"),
-        ("--quota", _positive, 0.15, "the share of a core for each node"),
-        ("--gateway-quota", _positive, 0.05, "the share of a core for the Redis gateway"),
-        ("--factor", _positive, 4.0, "the spike, as a multiple of the capacity"),
-        ("--timeout", _positive, 0.5, "seconds for each try"),
+        ("--quota", positive, 0.15, "the share of a core for each node"),
+        ("--gateway-quota", positive, 0.05, "the share of a core for the Redis gateway"),
+        ("--factor", positive, 4.0, "the spike, as a multiple of the capacity"),
+        ("--timeout", positive, 0.5, "seconds for each try"),
         ("--tries", int, 3, "tries for each request of the busy client"),
-        ("--capacity-seconds", _positive, 2.5, "each step of the closed loop"),
-        ("--before-seconds", _positive, 3.0, "half of the capacity, before the spike"),
-        ("--spike-seconds", _positive, 30.0, "the spike"),
-        ("--after-seconds", _positive, 8.0, "half of the capacity, after the spike"),
-        ("--point-seconds", _positive, 4.0, "each of --points"),
+        ("--capacity-seconds", positive, 2.5, "each step of the closed loop"),
+        ("--before-seconds", positive, 3.0, "half of the capacity, before the spike"),
+        ("--spike-seconds", positive, 30.0, "the spike"),
+        ("--after-seconds", positive, 8.0, "half of the capacity, after the spike"),
+        ("--point-seconds", positive, 4.0, "each of --points"),
     ):
         add(flag, type=kind, default=default, metavar="N", help=f"{text} (default: {default:g})")
-    add("--points", type=_positive, nargs="*", default=[1.0, 2.0, 3.0], help="more factors to plot")
+    add("--points", type=positive, nargs="*", default=[1.0, 2.0, 3.0], help="more factors to plot")
     add("--quick", action="store_true", help="short phases and no --points: 25 s per interface")
-    add("--capacity", type=_positive, help="use this rate instead of the measured capacity")
+    add("--capacity", type=positive, help="use this rate instead of the measured capacity")
     add("--tls", action="store_true", help="use TLS, and a user with a password for each client")
     add("--one-address", action="store_true", help="send all traffic from the same IP address")
     add("--http-deadline", action="store_true", help="send the timeout with each HTTP request")

@@ -8,7 +8,7 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +20,7 @@ from bench.overload.workload import Workload
 from bench.peers.processes import running
 from bench.stores import HOST, NODES, PREFIX, Cluster, Etcd, Shardkv, make_certificates
 
+WORKER: Final = "bench.overload.worker"
 GATEWAY: Final = "gateway"
 BUSY_KEYS: Final = 4000
 LIGHT_KEYS: Final = 64
@@ -27,26 +28,25 @@ DATA_BYTES_MAX: Final = 16 * 1024**2
 """With large values, the busy client uses fewer keys."""
 PROBE_PATHS: Final = ("/livez", "/readyz")
 _START_WORKER: Final = """
-import sys
+import importlib, sys
 sys.path.insert(0, sys.argv[1])
 import bench
 sys.path[0] = sys.argv[2]
-from bench.overload.worker import main
-main()
+importlib.import_module(sys.argv[3]).main()
 """
 """Takes `bench` from the first checkout, and the client library from the second."""
 
 
 class Worker:
-    """The handle of a `worker.py` process."""
+    """The handle of a process that runs `main` of a module such as `worker.py`."""
 
-    def __init__(self, workload: Workload, checkout: Path) -> None:
-        command = [sys.executable, "-P", "-c", _START_WORKER, str(ROOT), str(checkout)]
+    def __init__(self, module: str, settings: Mapping[str, Any], checkout: Path) -> None:
+        command = [sys.executable, "-P", "-c", _START_WORKER, str(ROOT), str(checkout), module]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         self.pid = self._process.pid
-        self._write(asdict(workload))
+        self._write(settings)
 
     def _write(self, message: object) -> None:
         print(json.dumps(message), file=self._process.stdin, flush=True)
@@ -122,7 +122,9 @@ def deployed(interface: str, build: Build, options: argparse.Namespace) -> Itera
             probes += [(GATEWAY, f"{scheme}://{HOST}:{port + 1}{path}") for path in paths]
         checkout = (options.client_checkout or options.checkout) if interface == "python" else None
         busy, light = (
-            stack.enter_context(contextlib.closing(Worker(workload, checkout or ROOT)))
+            stack.enter_context(
+                contextlib.closing(Worker(WORKER, asdict(workload), checkout or ROOT))
+            )
             for workload in _workloads(interface, store, port, options)
         )
         quotas = {name: gateway_quota if name == GATEWAY else node_quota for name in servers}

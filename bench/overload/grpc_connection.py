@@ -20,7 +20,7 @@ TIMEOUT_HEADER: Final = b"\0" + frames.encode_literal("grpc-timeout")
 @dataclass(slots=True)
 class _Call:
     outcome: Outcome
-    unsent: bytes
+    unsent: memoryview
     deadline: float
     stream: int = 0
     """0 until the headers have been sent."""
@@ -58,7 +58,7 @@ class GrpcConnection(Connection):
         self.write(frames.CLIENT_START)
 
     def send(self, request: bytes, timeout: float, outcome: Outcome) -> None:
-        call = _Call(outcome, request, self._loop.time() + timeout)
+        call = _Call(outcome, memoryview(request), self._loop.time() + timeout)
         self._calls[outcome] = self._sending[outcome] = call
         self._flush_soon()
 
@@ -167,7 +167,7 @@ class GrpcConnection(Connection):
             if window <= 0:
                 return
             size = min(len(call.unsent), window, frames.INITIAL_FRAME_BYTES)
-            chunk, call.unsent = call.unsent[:size], call.unsent[size:]
+            chunk, call.unsent = bytes(call.unsent[:size]), call.unsent[size:]
             self._window -= size
             call.credit -= size
             self._queue(frames.DATA, 0 if call.unsent else frames.END_STREAM, call.stream, chunk)

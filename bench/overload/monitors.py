@@ -55,7 +55,7 @@ def probing(
         failure = probe(url, tls, source)
         outcomes.append(failure and f"{server} {urlsplit(url).path} {failure}")
 
-    with _repeating([partial(record, *each) for each in probes], PROBE_INTERVAL_SECONDS):
+    with repeating([partial(record, *each) for each in probes], PROBE_INTERVAL_SECONDS):
         yield outcomes
 
 
@@ -71,12 +71,12 @@ def peak_memory(pids: Mapping[str, int]) -> Iterator[dict[str, float]]:
             except (FileNotFoundError, ProcessLookupError, KeyError) as error:
                 raise BenchmarkError(f"{name} exited during the measurement") from error
 
-    with _repeating([sample], MEMORY_INTERVAL_SECONDS):
+    with repeating([sample], MEMORY_INTERVAL_SECONDS):
         yield peaks
 
 
 @contextlib.contextmanager
-def _repeating(actions: Sequence[Callable[[], None]], seconds: float) -> Iterator[None]:
+def repeating(actions: Sequence[Callable[[], None]], seconds: float) -> Iterator[None]:
     """Repeat each action in a thread of its own, and raise its exception after the block."""
     stop = threading.Event()
 

@@ -27,7 +27,9 @@ def pooled(workload: Workload) -> tuple[Attempt, Pool]:
     tls = ssl.create_default_context(cafile=workload.ca) if workload.ca else None
     new: Callable[[], Connection]
     if workload.interface in GRPC_METHODS:
-        encode, new = _grpc, partial(GrpcConnection, value_bytes, _grpc_headers(workload))
+        method = GRPC_METHODS[workload.interface][workload.operation]
+        headers = grpc_headers(method, workload.port, bool(tls), workload.authorization)
+        encode, new = _grpc, partial(GrpcConnection, value_bytes, headers)
         if tls:
             tls.set_alpn_protocols(["h2"])
     elif workload.interface == "redis":
@@ -73,35 +75,39 @@ def _etcd_http(workload: Workload, keys: list[str], value: str) -> HttpRequest:
     return HttpRequest("POST", "/v3/kv/txn", json.dumps({"success": writes}))
 
 
-def _grpc_headers(workload: Workload) -> dict[str, str]:
+def grpc_headers(
+    method: str, port: int, has_tls: bool = False, authorization: str | None = None
+) -> dict[str, str]:
     headers = {
         ":method": "POST",
-        ":scheme": "https" if workload.ca else "http",
-        ":path": GRPC_METHODS[workload.interface][workload.operation],
-        ":authority": f"{HOST}:{workload.port}",
+        ":scheme": "https" if has_tls else "http",
+        ":path": method,
+        ":authority": f"{HOST}:{port}",
         "content-type": "application/grpc",
         "te": "trailers",
     }
-    if workload.authorization:
-        headers["authorization"] = workload.authorization
+    if authorization:
+        headers["authorization"] = authorization
     return headers
 
 
 def _grpc(workload: Workload, keys: list[str], value: str) -> bytes:
     """Both stores have the key in field 1, and the value or a transaction's writes in field 2."""
-    puts = [_field(1, key.encode()) + _field(2, value.encode()) for key in keys]
+    puts = [protobuf_field(1, key.encode()) + protobuf_field(2, value.encode()) for key in keys]
     if workload.operation == "get":
-        body = _field(1, keys[0].encode())
+        body = protobuf_field(1, keys[0].encode())
     elif workload.operation == "put":
         body = puts[0]
     elif workload.interface == "etcd":
-        body = b"".join(_field(2, _field(2, put)) for put in puts)  # RequestOp.request_put
+        body = b"".join(
+            protobuf_field(2, protobuf_field(2, put)) for put in puts
+        )  # RequestOp.request_put
     else:
-        body = b"".join(_field(2, put) for put in puts)
+        body = b"".join(protobuf_field(2, put) for put in puts)
     return MESSAGE_HEADER.pack(0, len(body)) + body
 
 
-def _field(number: int, content: bytes) -> bytes:
+def protobuf_field(number: int, content: bytes) -> bytes:
     """Encode a length-delimited protobuf field."""
     head, length = [number << 3 | 2], len(content)
     while length >= 0x80:
