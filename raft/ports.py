@@ -7,8 +7,8 @@ Record formats are defined by the callers, not by the adapters.
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, Protocol, runtime_checkable
 
 from raft.types import Entry, EntryId, Index, Membership, SnapshotMeta
 
@@ -66,6 +66,29 @@ class SupportsLazyRows(Protocol):
     """A disk whose `write` also accepts `LazyRow` values and encodes them on demand."""
 
     supports_lazy_rows: bool
+
+
+Debt = tuple[float, str]
+"""How close a disk is to blocking its writers, from 0 to 1, and the name of the cause."""
+NO_DEBT: Final[Debt] = (0.0, "")
+
+
+class DebtGauge(Protocol):
+    """The compaction debt of a disk. See `raft/disk/compaction_debt.py`."""
+
+    on_debt: Callable[[], None] | None
+    """Called when debt arises, and possibly again while it lasts."""
+
+    @property
+    def debt(self) -> Debt: ...
+
+
+@runtime_checkable
+class ReportsDebt(Protocol):
+    """A disk that compacts in the background, and can fall behind with that."""
+
+    @property
+    def debt_gauge(self) -> DebtGauge: ...
 
 
 class Disk(Reader, Protocol):

@@ -46,6 +46,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from labrpc.system.durability import sync_directory
 from raft import file_checks
+from raft.disk.compaction_debt import DebtMeter
 from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values import (
     DEAD_BYTES_MAX,
@@ -214,6 +215,9 @@ class LevelDB:
         self._priority_check_at = options.write_buffer_bytes / 2  # see `_check_priority`
         self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
+        self.debt_gauge: Final = DebtMeter(
+            path, self._db, self._worker, options.write_buffer_bytes, self._queue_share
+        )
         self._reclaimer = Reclaimer(
             path, self._db, self._worker, self._submit_buffer, self._guard, self._is_usable
         )
@@ -249,6 +253,9 @@ class LevelDB:
                 flush=self.flush,
             )
         )
+
+    def _queue_share(self) -> float:
+        return (self._buffer.bytes + self._queued_bytes) / QUEUED_BYTES_MAX
 
     # Opening
 
@@ -629,6 +636,7 @@ class LevelDB:
         if self._is_busy:
             self._idle = asyncio.get_running_loop().create_future()
             await self._idle
+        self.debt_gauge.close()
         self._worker.stop()
         self._close_reader()
         if self._reader_timer is not None:
@@ -700,6 +708,7 @@ class LevelDB:
 
     def _on_synced(self, error: BaseException | None) -> None:
         done, self._in_flight = self._in_flight, []
+        self.debt_gauge.record_sync(self.space.written)
         self._close_reader()
         self._large.remove_obsolete()
         for _, future in done:
@@ -720,6 +729,7 @@ class LevelDB:
         batch = self._buffer.freeze()
         if batch is not None:
             self._queued_bytes += size
+            self.debt_gauge.measure_soon()
             self.space.written += size
             self._worker.submit(
                 lambda: self._guard(lambda: self._write_unsynced(batch)),
@@ -815,6 +825,7 @@ class LevelDB:
 
     def _on_flushed(self, error: BaseException | None) -> None:
         done, self._flush = self._flush, None
+        self.debt_gauge.measure_soon()
         assert done is not None
         self._large.remove_obsolete()
         resolve_future(done, error)
