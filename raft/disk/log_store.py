@@ -36,7 +36,6 @@ from raft.disk.group_log import (
     read_groups,
     read_tombstone,
 )
-from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.promise import (
     Promise,
     PromiseWriter,
@@ -50,6 +49,7 @@ from raft.disk.records import (
     ENTRY,
     HARD_STATE,
     IDENTITY_KEY,
+    LARGE_ENTRY_BYTES,
     MARKER_BASE,
     MARKER_LARGE,
     REJOIN_ADVICE,
@@ -604,7 +604,7 @@ class LogStore:
             chain = extend_chain(chain, entry)
             record = encode_entry(entry, chain)
             rows.append((entry_key(gid, expected), record))
-            if len(record) >= LARGE_BYTES and self._format_marker < MARKER_LARGE:
+            if len(record) >= LARGE_ENTRY_BYTES and self._format_marker < MARKER_LARGE:
                 rows.append(self._set_format_marker(MARKER_LARGE))
             group.pending[expected] = (entry, chain)
             term = entry.term

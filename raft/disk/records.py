@@ -36,7 +36,6 @@ from zlib import crc32
 import msgpack
 
 from raft.core.codec import decode_membership, encode_membership
-from raft.disk.leveldb_options import LARGE_BYTES
 from raft.errors import BadMessage, DataUnusable
 from raft.types import (
     Entry,
@@ -56,10 +55,12 @@ from raft.types import (
 FORMAT: Final = 1
 """The record format that this version writes. It reads no other, except `LARGE_ENTRY`."""
 LARGE_ENTRY: Final = 2
-"""The format of entries of at least `LARGE_BYTES`, for which the chain covers the data's checksum
+"""The format of entries from `LARGE_ENTRY_BYTES`, for which the chain covers the data's checksum
 instead of the data. Hashing the data took a fifth of the time to write a file. The LevelDB blocks
 that store all other entries also use 32-bit checksums.
 """
+LARGE_ENTRY_BYTES: Final = 16 * 1024
+"""This includes the entries of a bulk load. Readers accept either format at any size."""
 CHAIN_BYTES: Final = 16
 CLUSTER_BYTES: Final = 16
 UUID_BYTES: Final = 16
@@ -358,7 +359,7 @@ def extend_chain(previous: bytes, entry: Entry, version: int | None = None) -> b
     """
     index, term, kind, data = entry
     if version is None:
-        version = FORMAT if len(data) < LARGE_BYTES else LARGE_ENTRY
+        version = FORMAT if len(data) < LARGE_ENTRY_BYTES else LARGE_ENTRY
     if version == LARGE_ENTRY:
         link = _LARGE_LINK.pack(previous, index, term, kind, version, len(data), crc32(data))
         return blake2b(link, digest_size=CHAIN_BYTES).digest()
@@ -368,7 +369,7 @@ def extend_chain(previous: bytes, entry: Entry, version: int | None = None) -> b
 
 
 def encode_entry(entry: Entry, chain: bytes) -> bytes:
-    version = FORMAT if len(entry[3]) < LARGE_BYTES else LARGE_ENTRY
+    version = FORMAT if len(entry[3]) < LARGE_ENTRY_BYTES else LARGE_ENTRY
     return _ENTRY_HEAD.pack(version, entry[2], entry[1], chain) + entry[3]
 
 

@@ -245,6 +245,10 @@ async def test_follower_yields_during_apply_but_leader_does_not(_: Scene) -> Non
     assert seen == [YIELD_COMMANDS, 2 * YIELD_COMMANDS, len(commands)]
     assert replica.rows.get(b"row") == b"".join(commands)
 
+    seen.clear()
+    rsm.apply([many._replace(data=encode_entry([b"small", bytes(60_000)]))], replica.rows)
+    assert seen == [], "a chunk of a bulk load must not cost a time slice"
+
 
 @in_loop
 async def test_frame_reports_an_outcome_per_command(scene: Scene) -> None:

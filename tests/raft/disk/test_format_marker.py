@@ -5,12 +5,12 @@ from itertools import product
 import pytest
 
 from labrpc.sim.loop import run
-from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.records import (
     CHAIN_BYTES,
     FLAG_LEVEL_5,
     FORMAT,
     IDENTITY_KEY,
+    LARGE_ENTRY_BYTES,
     MARKER_ACCESS,
     MARKER_BASE,
     MARKER_LARGE,
@@ -63,7 +63,7 @@ def test_first_large_entry_raises_the_marker_in_its_own_batch() -> None:
     markers = FORMAT, MARKER_BASE, MARKER_LARGE, MARKER_ACCESS
 
     async def main() -> None:
-        for marker, row_bytes in product(markers, [LARGE_BYTES - 1, LARGE_BYTES]):
+        for marker, row_bytes in product(markers, [LARGE_ENTRY_BYTES - 1, LARGE_ENTRY_BYTES]):
             storage = SteppedStorage()
             store = await one_group(storage, term=1)
             await store.raise_format_marker(marker, FLAG_LEVEL_5)
@@ -71,7 +71,7 @@ def test_first_large_entry_raises_the_marker_in_its_own_batch() -> None:
 
             await store.save(G1, None, [entry(1, 1), entry(2, 1, data), entry(3, 1)])
 
-            expected = max(marker, MARKER_LARGE) if row_bytes == LARGE_BYTES else marker
+            expected = max(marker, MARKER_LARGE) if row_bytes == LARGE_ENTRY_BYTES else marker
             assert stored_marker(storage) == (expected, FLAG_LEVEL_5), (marker, row_bytes)
             is_written = IDENTITY_KEY in dict(storage.disk.last_batch)
             assert is_written == (expected != marker), (marker, row_bytes)

@@ -385,9 +385,10 @@ def test_head_bytes_covers_row_overhead() -> None:
     assert ROW_OVERHEAD_BYTES <= HEAD_BYTES
 
 
-def test_a_large_entry_is_read_in_both_formats() -> None:
+@pytest.mark.parametrize("size", [60_000, LARGE_BYTES])
+def test_a_large_entry_is_read_in_both_formats(size: int) -> None:
     """The hash chain covers the checksum of a large entry. Released versions hashed its bytes."""
-    data = Random(1).randbytes(LARGE_BYTES)
+    data = Random(1).randbytes(size)
     before = bytes(range(CHAIN_BYTES))
     large = Entry(Index(7), Term(3), EntryKind.COMMAND, data)
     for form in (FORMAT, LARGE_ENTRY):
@@ -395,7 +396,7 @@ def test_a_large_entry_is_read_in_both_formats() -> None:
         raw = _ENTRY_HEAD.pack(form, EntryKind.COMMAND, 3, chain) + data
 
         assert decode_entry(GroupId(1), Index(7), raw, before) == (large, chain)
-        for at in (len(raw) - 1, len(raw) - 70_000):
+        for at in (len(raw) - 1, len(raw) - size // 2):
             with pytest.raises(DataUnusable, match="the hash chain breaks here"):
                 changed = raw[:at] + bytes([raw[at] ^ 4]) + raw[at + 1 :]
                 decode_entry(GroupId(1), Index(7), changed, before)
