@@ -1,5 +1,8 @@
 """Keeps a replica that catches up, by snapshot or from the log, from filling its node's disk.
 
+It also keeps the replica's log from running far ahead of its state machine. The leader sees only
+the log, and would promote the replica or hand over to it with gigabytes still to apply.
+
 Invariant: the guard only delays or drops messages and discards incomplete snapshots, as a network
 or a restart could, so it cannot affect Raft's safety. It never sees heartbeats, votes, or the
 appends to a replica that has every committed entry.
@@ -28,6 +31,11 @@ REPORT_SECONDS: Final = 10.0
 """A shorter pause is not reported, because a compaction may be about to release space."""
 RETRY_SECONDS: Final = 3600.0
 """A discarded snapshot is retried after this long even without more space: it may have shrunk."""
+UNAPPLIED_BYTES_MAX: Final = 4 * MIB
+"""Appends wait while more than this is committed but not applied."""
+APPLY_POLL_SECONDS: Final = 0.005
+APPLY_STALL_SECONDS: Final = 0.5
+"""Appends stop waiting if nothing is applied for this long, because a quorum may need them."""
 
 
 def catch_up_headroom(total_bytes: int, received_bytes: int) -> int:
@@ -42,6 +50,9 @@ class _CatchUp:
     stopped_at: float = inf
     needed: int = 0  # the free space from which a discarded snapshot is worth another attempt
     waiting: list[tuple[AppendEntries | SnapshotChunk, str]] = field(default_factory=list)
+    """The messages that wait for a flush."""
+    held: list[tuple[AppendEntries, str]] = field(default_factory=list)
+    """The appends that wait for the state machine."""
 
 
 class CatchUpGuard:
@@ -77,7 +88,20 @@ class CatchUpGuard:
         self.lagging = {r: s for r, s in self.lagging.items() if not (r.stop_reason or r.is_leader)}
 
     def admit(self, replica: Replica, message: AppendEntries | SnapshotChunk, sender: str) -> bool:
-        """Return whether to deliver a message now. If not, it is dropped or follows a flush."""
+        """Return whether to deliver a message now. If not, it is dropped or delivered later."""
+        state = self.lagging.setdefault(replica, _CatchUp())
+        if isinstance(message, AppendEntries) and (
+            state.held or replica.unapplied_bytes > UNAPPLIED_BYTES_MAX
+        ):
+            if not state.held:
+                replica.spawn(self._deliver_after_apply(replica, state))
+            state.held.append((message, sender))  # The leader's window limits their size.
+            return False
+        return self._admit_to_disk(replica, message, sender)
+
+    def _admit_to_disk(
+        self, replica: Replica, message: AppendEntries | SnapshotChunk, sender: str
+    ) -> bool:
         state = self.lagging.setdefault(replica, _CatchUp())
         if isinstance(message, SnapshotChunk):
             size = len(message.data)
@@ -115,7 +139,19 @@ class CatchUpGuard:
         await self._flush()
         waiting, state.waiting, self._unflushed = state.waiting, [], 0
         for message, sender in waiting:
-            if self.admit(replica, message, sender):
+            if self._admit_to_disk(replica, message, sender):
+                replica.receive(message, sender)
+
+    async def _deliver_after_apply(self, replica: Replica, state: _CatchUp) -> None:
+        deadline = self._clock() + APPLY_STALL_SECONDS
+        while replica.unapplied_bytes > UNAPPLIED_BYTES_MAX and self._clock() < deadline:
+            applied = replica.applied
+            await asyncio.sleep(APPLY_POLL_SECONDS)
+            if replica.applied > applied:
+                deadline = self._clock() + APPLY_STALL_SECONDS
+        held, state.held = state.held, []
+        for message, sender in held:
+            if self._admit_to_disk(replica, message, sender):
                 replica.receive(message, sender)
 
 

@@ -35,6 +35,7 @@ from raft.host.catch_up_guard import CatchUpGuard
 from raft.host.deadlines import NEVER, DeadlineQueue
 from raft.host.disk_monitor import DiskMonitor
 from raft.host.envelope import Envelope
+from raft.host.follower_retention import limit_for_followers, snapshot_cost
 from raft.host.frames import FrameCodec
 from raft.host.log_retention import LogRetention
 from raft.host.log_trimming import LogTrimmer
@@ -120,7 +121,8 @@ class CompactionConfig:
 
     If it is exceeded, the stream is aborted and restarted, with twice the limit if the disk has
     free space. This keeps a follower that receives snapshots more slowly than the group writes from
-    filling the leader's disk.
+    filling the leader's disk. While there is space to spare, the limit is at least the size of the
+    group's data, because a retry would have to send all of that again.
     """
 
 
@@ -711,13 +713,25 @@ class Host:
         )
         if backlog * PACED_BACKLOG_DIVISOR > self._compaction.snapshot_log_bytes_max:
             replica.transfers.stop_pacing()
-        if backlog > self._compaction.snapshot_log_bytes_max << doublings:
+        allowance = self._compaction.snapshot_log_bytes_max
+        if backlog > allowance and self.log_retention.has_spare_space():
+            allowance = max(allowance, snapshot_cost(replica, self._compaction.log_bytes_max))
+        if backlog > allowance << doublings:
             replica.abort_snapshots(floor)
 
     def _compaction_limit(self, replica: Replica) -> Index:
         """Return the highest index that may be compacted once it is durably applied."""
         bytes_max = self._log_bytes_max(replica) // 2
         index = self._log_store.tail_start(replica.gid, self._compaction.keep_entries, bytes_max)
+        if replica.is_leader and self.log_retention.has_spare_space():
+            index = limit_for_followers(
+                replica,
+                self._log_store,
+                index,
+                self._loop.time(),
+                entries_max=self._compaction.log_entries_max,
+                bytes_max=self._compaction.log_bytes_max,
+            )
         return self.log_retention.limit(replica.gid, index)
 
     async def compact(self) -> None:

@@ -231,6 +231,15 @@ class Replica:
         return self.store.applied.index
 
     @property
+    def unapplied_bytes(self) -> int:
+        """The size of the committed entries in the local log that have yet to be applied."""
+        if self.stop_reason is not None or self.installing:
+            return 0
+        store, gid = self._log_store, self.gid
+        end = min(self.core.commit, store.last(gid).index)
+        return store.bytes_up_to(gid, end) - store.bytes_up_to(gid, self.applied)
+
+    @property
     def age(self) -> float:
         """An upper bound on the staleness of the applied state, in seconds, or infinity if unknown.
 

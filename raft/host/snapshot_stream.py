@@ -1,19 +1,23 @@
-"""The snapshot transfer protocol: size-limited chunks, each acknowledged before the next.
+"""The snapshot transfer protocol: size-limited chunks, a few of which may be in flight.
 
 The core only decides *that* a follower needs a snapshot (`Ready.send_snapshot`) and accepts it once
 it is staged (`InstallSnapshot`). The sender and receiver in this module move the data:
 
 - Every chunk carries a stream number and a chunk number. The receiver accepts the chunk it expects,
-  acknowledges a duplicate again, and rejects any other, which ends the stream. Lost, duplicated or
-  reordered frames can therefore cause a retry but never a gap.
-- The sender keeps one chunk in flight, resends it after `reply_seconds`, and gives up after
-  `CHUNK_ATTEMPTS_MAX` timeouts. The core then probes the follower and starts over if necessary.
+  acknowledges a duplicate again, and rejects any other. Lost, duplicated or reordered frames can
+  therefore cause a retry but never a gap.
+- The sender starts with one chunk in flight, and widens that window while replies are quick. With
+  one chunk per round trip, a snapshot would be slower than the group's pipelined writes.
+- After `reply_seconds` without progress, the sender goes back to the first unacknowledged chunk. It
+  gives up after `CHUNK_ATTEMPTS_MAX` timeouts, or if a chunk that was sent alone is rejected. The
+  core then probes the follower and starts over if necessary.
 - A receiver stages at most one snapshot. Only a newer stream can replace it.
 
 Source: Raft (extended), section 7 (figure 13), with explicit acknowledgment of each chunk.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -22,6 +26,9 @@ from raft.types import Index, ReplicaId, SnapshotMeta, Term
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
 CHUNK_ATTEMPTS_MAX: Final = 5
+WINDOW_CHUNKS_MAX: Final = 8
+QUICK_REPLY_SECONDS: Final = 0.1
+"""A slower reply narrows the window, so that chunks do not delay heartbeats on a slow link."""
 
 
 class SnapshotChunk(NamedTuple):
@@ -118,8 +125,14 @@ class SnapshotSender:
     def __init__(self, reply_seconds: float, chunk_bytes_max: int = CHUNK_BYTES_MAX) -> None:
         self._reply_seconds = reply_seconds
         self._chunk_bytes_max = chunk_bytes_max
-        self._reply: asyncio.Future[int] | None = None
-        self._number = 0
+        self._replied = asyncio.Event()
+        self._unacked: deque[SnapshotChunk] = deque()
+        self._sent_at: deque[float] = deque()  # for the prefix of `_unacked` that is in flight
+        self._window = 1
+        self._window_max = WINDOW_CHUNKS_MAX
+        self._has_pipelined = False  # whether chunks have overlapped since the last timeout
+        self._timeouts = 0  # since the last acknowledgment
+        self._is_rejected = False
         self.stream = 0
 
     async def run(
@@ -135,48 +148,80 @@ class SnapshotSender:
         """Send all chunks, close the capture, and return whether the receiver has all of them.
 
         Args:
-            pause: Awaited between two chunks, with the size of the one that was acknowledged.
+            pause: Awaited between two chunks, with the size of the one that was sent.
         """
         self.stream = stream
         try:
             chunks = iter(capture.chunks(self._chunk_bytes_max))
             data = next(chunks, None)
-            self._number = 0
+            number = 0
             while data is not None:
                 following = next(chunks, None)
                 chunk = SnapshotChunk(
-                    source, target, term, stream, self._number, capture.meta, data,
+                    source, target, term, stream, number, capture.meta, data,
                     done=following is None,
                 )  # fmt: skip
-                if not await self._send_chunk(chunk, post):
+                self._unacked.append(chunk)
+                if not await self._send_unacked(post, drain=chunk.done):
                     return False
                 if pause is not None and following is not None:
                     await pause(len(data))
                 data = following
-                self._number += 1
+                number += 1
             return True
         finally:
             capture.close()
 
-    async def _send_chunk(
-        self, chunk: SnapshotChunk, post: Callable[[SnapshotChunk], None]
-    ) -> bool:
-        for _ in range(CHUNK_ATTEMPTS_MAX):
-            self._reply = asyncio.get_running_loop().create_future()
-            post(chunk)
-            try:
-                # Before Python 3.12, `wait_for` could swallow the stream's cancellation.
-                async with asyncio.timeout(self._reply_seconds):
-                    next_chunk = await self._reply
-            except TimeoutError:
-                continue
-            return next_chunk == chunk.number + 1
+    async def _send_unacked(self, post: Callable[[SnapshotChunk], None], *, drain: bool) -> bool:
+        """Send chunks until the window has space, and return whether the stream may continue.
+
+        Args:
+            drain: Wait until every chunk is acknowledged instead.
+        """
+        while not self._is_rejected and self._timeouts < CHUNK_ATTEMPTS_MAX:
+            in_flight = len(self._sent_at)
+            if in_flight < min(len(self._unacked), self._window):
+                self._has_pipelined = self._has_pipelined or in_flight > 0
+                self._sent_at.append(asyncio.get_running_loop().time())
+                post(self._unacked[in_flight])
+                await asyncio.sleep(0)  # Read at most one chunk per event loop iteration.
+            elif len(self._unacked) < (1 if drain else self._window):
+                return True
+            elif not await self._wait_for_reply():
+                self._timeouts += 1
+                self._sent_at.clear()
+                self._window, self._has_pipelined = 1, False
         return False
+
+    async def _wait_for_reply(self) -> bool:
+        self._replied.clear()
+        try:
+            # Before Python 3.12, `wait_for` could swallow the stream's cancellation.
+            async with asyncio.timeout(self._reply_seconds):
+                await self._replied.wait()
+        except TimeoutError:
+            return False
+        return True
 
     def handle_reply(self, reply: ChunkReply) -> None:
         """Handle the receiver's reply. Replies to earlier chunks or streams are ignored."""
-        future = self._reply
-        if future is None or future.done() or reply.stream != self.stream:
+        if reply.stream != self.stream or not self._unacked:
             return
-        if reply.next_chunk in (-1, self._number + 1):
-            future.set_result(reply.next_chunk)
+        if reply.next_chunk == -1 and self._has_pipelined:
+            # A chunk may only have been lost or overtaken, which the retry after the timeout shows.
+            self._window = self._window_max = 1
+        elif reply.next_chunk == -1:
+            self._is_rejected = True
+            self._replied.set()
+        elif reply.next_chunk <= self._unacked[-1].number + 1:
+            while self._unacked and self._unacked[0].number < reply.next_chunk:
+                self._acknowledge_oldest()
+
+    def _acknowledge_oldest(self) -> None:
+        self._unacked.popleft()
+        self._replied.set()
+        if self._sent_at:
+            seconds = asyncio.get_running_loop().time() - self._sent_at.popleft()
+            step = 1 if seconds < QUICK_REPLY_SECONDS and not self._timeouts else -1
+            self._window = max(1, min(self._window + step, self._window_max))
+        self._timeouts = 0

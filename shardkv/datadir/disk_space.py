@@ -119,7 +119,7 @@ class DiskSpace:
         return int(self.space.total * self._percent_min * RESUME_FACTOR / 100)
 
     def has_spare_space(self) -> bool:
-        """Return whether the node can afford to keep log entries for a backup."""
+        """Return whether the node can afford to keep log entries for a backup or a follower."""
         return self.has_disk_space and self.space.free > self.reserved_bytes + SPARE_BYTES
 
     @property

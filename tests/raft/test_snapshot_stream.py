@@ -216,3 +216,48 @@ def test_sender_ignores_answers_to_earlier_chunks_and_streams() -> None:
         return posted
 
     assert run(main()) == [0, 0, 1, 1, 2, 2]
+
+
+async def stream_over_link(
+    round_trip: float, *, lost: int | None = None, restart_at: int | None = None
+) -> tuple[bool, float]:
+    """Send 200 chunks, and return whether they were staged and how long the sender ran."""
+    loop, store = asyncio.get_running_loop(), FakeStore()
+    receiver = SnapshotReceiver(store)  # type: ignore[arg-type]
+    sender = SnapshotSender(reply_seconds=5.0)
+    chunks = [b"%d" % number for number in range(200)]
+
+    def post(sent: SnapshotChunk) -> None:
+        nonlocal lost
+        if sent.number == restart_at:
+            receiver.abort()
+        if sent.number == lost:
+            lost = None
+        else:
+            reply = ChunkReply(N2, N1, sent.stream, receiver.receive_chunk(sent))
+            loop.call_later(round_trip, sender.handle_reply, reply)
+
+    began = loop.time()
+    complete = await sender.run(FakeCapture(*chunks), 1, N1, N2, Term(3), post)
+    assert complete == (store.stagings[0].chunks == chunks)
+    return complete, loop.time() - began
+
+
+def test_chunks_are_pipelined_only_while_they_are_acknowledged_quickly() -> None:
+    complete, seconds = run(stream_over_link(0.02))
+    assert complete and seconds < 200 * 0.02 / 5
+
+    assert run(stream_over_link(0.5)) == (True, pytest.approx(200 * 0.5))
+
+
+@pytest.mark.parametrize("lost", [0, 1, 100, 198, 199])
+def test_lost_chunk_costs_a_pipelined_stream_one_timeout(lost: int) -> None:
+    complete, seconds = run(stream_over_link(0.01, lost=lost))
+
+    assert complete and 5 < seconds < 10
+
+
+def test_pipelined_stream_ends_if_the_receiver_has_discarded_it() -> None:
+    complete, seconds = run(stream_over_link(0.01, restart_at=100))
+
+    assert not complete and seconds < 6
