@@ -7,6 +7,7 @@ still be reordered and rejected cheaply:
 
 - `limit.py` derives the amount of work that may run at once from the measured queueing delay.
 - `queue.py` holds the rest, and orders it by priority, fairness and deadline.
+- `pacing.py` limits the bytes written while storage is behind with compaction.
 - `control.py` owns the queues of one process and reports their state.
 - `loop_lag.py` tells a busy event loop from one that waits for a disk or the network.
 

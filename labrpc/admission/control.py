@@ -1,5 +1,6 @@
 """The admission queues of one process."""
 
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -17,16 +18,22 @@ class AdmissionControl:
     def __init__(self) -> None:
         self._lag = LoopLag()
         self._queues: list[AdmissionQueue] = []
+        self.is_pacing: Callable[[], bool] = lambda: False
+        """Returns whether writes are waiting for compaction (`pacing.py`)."""
 
     def new_queue(
         self, *, wait_seconds_max: float = inf, targets: Targets = FOR_REQUESTS
     ) -> AdmissionQueue:
         """Create a queue on the running event loop. `AdmissionQueue` describes the arguments."""
         queue = AdmissionQueue(
-            self._lag.is_lagging, wait_seconds_max=wait_seconds_max, targets=targets
+            self._is_saturated, wait_seconds_max=wait_seconds_max, targets=targets
         )
         self._queues.append(queue)
         return queue
+
+    def _is_saturated(self) -> bool:
+        """Return whether more concurrent requests would only wait, so that limits cost nothing."""
+        return self._lag.is_lagging() or self.is_pacing()
 
     @property
     def is_shedding(self) -> bool:

@@ -32,6 +32,7 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, Final, NoReturn
 
+from labrpc.sim.compaction import CompactionBacklog
 from labrpc.sim.rows import SortedRows, UnreadableRows, Write
 
 __all__ = ["DiskFailed", "DriveImage", "ProcessEnded", "SimDisk", "SimDrive", "SimSlot", "Write"]
@@ -188,6 +189,10 @@ class SimDrive:
             if record is not None:
                 self.store_record(name, record)
         self._disks, self._slots = {}, {}
+
+    def backlog(self, name: str) -> CompactionBacklog:
+        """Return the compaction backlog of an open map. Lower its speed to make it grow."""
+        return self._disks[name].debt_gauge
 
     def fail_next(self) -> None:
         """Make the next sync, flush or unsynced write fail."""
@@ -378,7 +383,7 @@ class SimDisk:
     """One process's handle to a map on its drive. It implements `Disk` and `SizeEstimator`."""
 
     supports_lazy_rows = True  # but encodes them immediately, so that observers see bytes
-    backpressure: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
+    backpressure: "asyncio.Future[None] | None" = None  # set by the backlog, or by a test
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
         self._drive, self._name, self._volume = drive, name, volume
@@ -387,6 +392,10 @@ class SimDisk:
         self._in_flight: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._busy = False  # a sync is scheduled or in flight
         self._dead = False
+        self.debt_gauge = CompactionBacklog(self._set_backpressure)
+
+    def _set_backpressure(self, backpressure: "asyncio.Future[None] | None") -> None:
+        self.backpressure = backpressure
 
     def get(self, key: bytes) -> bytes | None:
         return self._rows.get(key)
@@ -429,6 +438,8 @@ class SimDisk:
         self._drive.admit(self._name, encoded)
         self._rows.put(encoded)
         self._volume.journal.append(_JournalEntry(encoded, durable=False, original=batch))
+        if self.debt_gauge.bytes_per_second < inf:
+            self.debt_gauge.add(sum([len(key) + len(value or b"") for key, value in encoded]))
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
         """Apply a batch atomically and durably, with group commit.

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raft import file_checks
+from raft.disk.preallocation import wal_files
 from raft.disk.worker import Worker
 from raft.ports import NO_DEBT, Debt
 
@@ -37,8 +37,11 @@ TABLES_FREE: Final = 6
 TABLES_STOP: Final = 12
 """LevelDB's `kL0_StopWritesTrigger`."""
 WAL_SHARE_FREE: Final = 0.1
-WAL_SHARE_STOP: Final = 0.9
-"""The size of a WAL file, relative to the write buffer, at which its memtable may be full."""
+WAL_SHARE_STOP: Final = 0.85
+"""The size of a WAL file, relative to the write buffer, at which the debt is 1.
+
+The rest is for the memtable's overhead and for writes that have already been admitted.
+"""
 QUEUE_SHARE_FREE: Final = 0.5
 SAMPLE_SECONDS: Final = 0.05
 SAMPLE_BYTES: Final = 256 * 1024
@@ -128,10 +131,10 @@ class DebtMeter:
 
     def _memtable_debt(self) -> float:
         """LevelDB has no property for this, but each memtable has a WAL file until its flush."""
-        wals = [file for file in file_checks.entries(self._path, ".log") if file.stem.isdecimal()]
+        wals = wal_files(self._path)
         if len(wals) < 2:
             return 0.0
-        size = max(wals, key=lambda file: int(file.stem)).stat().st_size
+        size = wals[-1].stat().st_size
         return _scale(size / self._write_buffer_bytes, WAL_SHARE_FREE, WAL_SHARE_STOP)
 
 

@@ -13,11 +13,12 @@ import shutil
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import TYPE_CHECKING, Final
 
 from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
+from raft.disk.preallocation import wal_files
 from raft.disk.range_splitting import split_range
 from raft.disk.worker import Job, Worker
 from raft.ports import LazyWrite
@@ -36,6 +37,9 @@ RECLAIM_FREE_BYTES: Final = 384 * MIB
 if that is less. LevelDB writes new tables before it deletes the old ones, and the first piece
 always rewrites all of the newest tables.
 """
+FLUSH_POLL_SECONDS: Final = 0.02
+FLUSH_WAIT_SECONDS_MAX: Final = 60.0
+"""Bounds the wait for a flush that has failed."""
 KEY_MAX: Final = b"\xff" * 32
 """An upper bound on all keys except the index rows of large values, which are small."""
 
@@ -125,7 +129,25 @@ class Reclaimer:
 
     def _compact_piece(self, lo: bytes, hi: bytes) -> None:
         if not self.is_closing and self.can_create_files():
-            self._db.compact_range(start=lo, stop=hi)
+            self.compact_range(lo, hi)
+
+    def compact_range(self, lo: bytes, hi: bytes) -> None:
+        """Flush the memtable and compact a range. Call this on the thread for compactions.
+
+        If the previous memtable is still waiting for its flush, LevelDB would block all writes
+        until then, which may take as long as a compaction of another database.
+        """
+        until = perf_counter() + FLUSH_WAIT_SECONDS_MAX
+        while not self.is_closing and perf_counter() < until and self._is_flush_pending():
+            sleep(FLUSH_POLL_SECONDS)
+        self._db.compact_range(start=lo, stop=hi)
+
+    def _is_flush_pending(self) -> bool:
+        try:
+            return len(wal_files(self._path)) > 1
+        except OSError as error:  # This alone must not fail the database.
+            log.debug("cannot list the WAL files in %s: %s", self._path, error)
+            return False
 
     def reclaim(self) -> None:
         """Compact the whole database piece by piece, to free everything deleted since last time.
@@ -169,7 +191,7 @@ class Reclaimer:
         for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):
             if self.is_closing or not self._can_rewrite():
                 break
-            self._db.compact_range(start=lo, stop=hi)
+            self.compact_range(lo, hi)
 
 
 def _ignore_result(error: BaseException | None) -> None:

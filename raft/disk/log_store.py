@@ -670,6 +670,10 @@ class LogStore:
             group.swept = group.unswept = group.first
 
     @property
+    def disk(self) -> Disk:
+        return self._disk
+
+    @property
     def running_sync(self) -> "asyncio.Future[None] | None":
         """The oldest sync that has not finished, or None. Do not cancel it."""
         for sync in self._outstanding.values():

@@ -40,10 +40,16 @@ the end of the zeros early and extends the file itself until more are written.
 """
 
 
+def wal_files(path: Path) -> list[Path]:
+    """Return the WAL file of each unflushed memtable, oldest first. Raises OSError."""
+    files = [file for file in file_checks.entries(path, ".log") if file.stem.isdecimal()]
+    return sorted(files, key=lambda file: int(file.stem))
+
+
 def newest_wal(path: Path) -> Path | None:
     """Return the newest WAL file in a LevelDB directory, or None. Raises OSError."""
-    files = [file for file in file_checks.entries(path, ".log") if file.stem.isdecimal()]
-    return max(files, key=lambda file: int(file.stem), default=None)
+    files = wal_files(path)
+    return files[-1] if files else None
 
 
 class WalPreallocator:

@@ -33,6 +33,7 @@ from raft.errors import BadMessage, DataUnusable
 from raft.host.background import start_supervised_task
 from raft.host.catch_up_guard import CatchUpGuard
 from raft.host.deadlines import NEVER, DeadlineQueue
+from raft.host.debt_monitor import DebtMonitor
 from raft.host.disk_monitor import DiskMonitor
 from raft.host.envelope import Envelope
 from raft.host.follower_retention import limit_for_followers, snapshot_cost
@@ -180,6 +181,7 @@ class Host:
         self.log_retention = LogRetention(log_store, self._loop.time)
         self.catch_up = CatchUpGuard(self._flush_and_trim)
         self.disk_monitor = DiskMonitor(log_store, data_disk, self.has_disk_space)
+        self.debt_monitor = DebtMonitor((log_store.disk, data_disk), self._loop.time)
         self._due: dict[Replica, None] = {}  # ordered set of replicas with pending work
         self._turn_scheduled = False
         self._applying: dict[Replica, None] = {}  # ordered set of replicas with entries to apply
@@ -624,10 +626,16 @@ class Host:
             else:
                 await self._collect_garbage_in_a_burst()
 
+    def _is_disk_behind(self) -> bool:
+        """Return whether garbage must wait, because deleting it writes tombstones."""
+        if self._data_disk.backpressure is not None:
+            return True
+        return self.debt_monitor.severe_ms > 0 and self._codec.has_disk_space()
+
     async def _collect_garbage_in_a_burst(self) -> None:
         until = self._loop.time() + GC_SECONDS_MAX
         for _ in range(GC_BATCHES_MAX):
-            if self._data_disk.backpressure is not None or not self._collect_garbage_batch():
+            if self._is_disk_behind() or not self._collect_garbage_batch():
                 break
             if self._loop.time() >= until:
                 break
@@ -642,7 +650,7 @@ class Host:
         spent, until = 0.0, self._loop.time() + HOUSEKEEPING_SECONDS
         while spent < GC_SECONDS_MAX and self._loop.time() < until:
             started = pacer.clock()
-            if self._data_disk.backpressure is not None:
+            if self._is_disk_behind():
                 break
             if not self._collect_garbage_batch(BUSY_GARBAGE_ROWS):
                 break

@@ -1,8 +1,10 @@
 """The interface through which the host lets client requests go before work that can wait."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
+from raft.core.raft import Raft
 from raft.types import Membership, ReplicaId
 
 
@@ -26,6 +28,16 @@ class Pacer(Protocol):
 
     def charge(self, seconds: float, size: int) -> object:
         """Charge work on `size` bytes that blocked the event loop for `seconds`."""
+        ...
+
+    def reserve(self, size: int, core: Raft | None = None) -> "asyncio.Future[bool] | None":
+        """Return a bounded wait if compaction cannot keep up with `size` more bytes, or None.
+
+        Unlike the budget, this also applies to repairs and to idle nodes.
+
+        Args:
+            core: The leader that will replicate the bytes, or None if only this node stores them.
+        """
         ...
 
     async def pause(self, seconds: float, size: int) -> None:

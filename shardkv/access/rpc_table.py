@@ -158,6 +158,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     events.SHARE_EVENTS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     events.SENT_BYTES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
     # Disk space
+    monitoring.REPORT_DEBT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     compaction.COMPACT: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Empty
     ),

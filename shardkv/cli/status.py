@@ -211,6 +211,7 @@ NODE_LABELS: Final = {
     Kind.DISK_FULL: "disk full",
     Kind.DISK_SLOW: "disk slow",
     Kind.SHEDDING_LOAD: "shedding load",
+    Kind.PACING_WRITES: "pacing writes",
     Kind.CANNOT_RESTART: "cannot restart",
 }
 

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import accumulate, groupby, repeat
 from typing import Any, Final, TypeAlias
 
+from labrpc.calls import BULK
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
@@ -179,6 +180,8 @@ class Wave:
         except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
             self._record(chunk, repeat(error))
         except ShardKVError:
+            if pending.priority == BULK:  # It may have been held back beyond the deadline.
+                deadline = self._loop.time() + left
             pieces = parts.values() if len(parts) > 1 else [[at] for at in chunk]
             await asyncio.gather(*[self._send(piece, deadline) for piece in pieces])
         else:

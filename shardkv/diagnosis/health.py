@@ -40,7 +40,7 @@ from shardkv.protocol.admin import (
     leader_of,
     leaders_of,
 )
-from shardkv.protocol.monitoring import NodeProgress
+from shardkv.protocol.monitoring import DEBT_CAUSES, NodeProgress
 from shardkv.protocol.self_check import DATA_FILES, SelfCheck
 from shardkv.util.text import group_name, shown
 
@@ -73,6 +73,7 @@ class Kind(StrEnum):
     DISK_FULL = auto()
     DISK_SLOW = auto()
     SHEDDING_LOAD = auto()
+    PACING_WRITES = auto()
     LINK_BROKEN = auto()
     NO_LEADER = auto()
     LOG_STALLED = auto()
@@ -227,6 +228,10 @@ def _performance(node: str, progress: NodeProgress, health: NodeHealth | None) -
     if progress.is_shedding:
         text = f"{node} is shedding load: it receives more requests than it can serve"
         yield Finding(Kind.SHEDDING_LOAD, WARNING, text, node)
+    if (debt := progress.pacing).percent:
+        cause = DEBT_CAUSES.get(debt.cause, "compaction is behind")
+        text = f"{node} is pacing heavy writers: on {debt.node}, {cause} (debt {debt.percent}%)"
+        yield Finding(Kind.PACING_WRITES, WARNING, text, node)
     if progress.disk.slow_ms:
         text = f"{node} has a slow disk: most fsyncs take over {progress.disk.slow_ms} ms"
         yield Finding(Kind.DISK_SLOW, WARNING, text, node)

@@ -35,6 +35,7 @@ from shardkv.node.auth.audit import AUDIT_ENDPOINTS
 from shardkv.node.compaction import Compactor
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.admin import BalanceReport, NodeStatus, ReplicaStatus
+from shardkv.protocol.monitoring import DEBT_CAUSES
 
 
 class HttpMetrics:
@@ -149,6 +150,7 @@ class _NodeCollector(Collector):
             )
         if node is not None:
             yield from _operation_metrics(node)
+            yield from _pacing_metrics(node)
             yield from _raft_metrics(node.host)
             yield _desired_voters_metric(status, node.replication_factor_of)
             yield _placement_metric(placement_of(node.view, status.node))
@@ -394,6 +396,27 @@ _RAFT: Final[tuple[tuple[str, str, Callable[[ReplicaStatus], int]], ...]] = (
     ),
     ("voters", "Number of voters in the group.", lambda r: len(r.voters)),
 )
+
+
+def _pacing_metrics(node: RunningNode) -> Iterator[Family]:
+    pacer = node.assembly.service.pacer
+    yield _gauge(
+        "shardkv_compaction_debt_ratio",
+        "How close this node's LevelDB is to blocking writes, from 0 to 1.",
+        node.host.debt_monitor.measure()[0],
+    )
+    yield _gauges(
+        "shardkv_pacing_writes",
+        "1 if the node has delayed writes within the last few seconds, by the cause of its own or "
+        "a follower's compaction debt.",
+        "why",
+        [(cause, int(cause == pacer.reason.cause)) for cause in DEBT_CAUSES],
+    )
+    yield _counter(
+        "shardkv_pacing_seconds",
+        "Time during which writes or transfers on this node were waiting for compaction.",
+        pacer.queue.waited_seconds,
+    )
 
 
 def _placement_metric(current: str | None) -> Family:

@@ -160,6 +160,6 @@ def findings_of(
     if node is None:
         return local_findings(status, warnings=warnings)
     synced = () if node.event_recorder is None else node.event_recorder.synced_groups
-    progress = node_progress(node.host, node.assembly.service.metrics.admission)
+    progress = node_progress(node.host, node.assembly.service)
     check = node.start.self_check(show_details)
     return local_findings(status, node.view, synced, progress, check, warnings)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Final, Protocol
 
-from labrpc.admission.control import AdmissionControl
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.core.membership import members
@@ -60,6 +59,7 @@ from shardkv.protocol.monitoring import (
     PROBE,
     PROGRESS,
     SET_MOVE_BUDGET,
+    DebtReport,
     Moves,
     NodeProgress,
     Probed,
@@ -164,7 +164,7 @@ class AdminService:
         return self._details()._replace(replicas=replicas)
 
     async def _progress(self, _: Empty) -> NodeProgress:
-        progress = node_progress(self._host, self._groups.service.metrics.admission)
+        progress = node_progress(self._host, self._groups.service)
         return progress._replace(siblings=self._siblings, moves=self._groups.moves())
 
     async def _set_move_budget(self, request: SetMoveBudget) -> NodeProgress:
@@ -416,19 +416,20 @@ class AdminService:
         )
 
 
-def node_progress(host: Host, admission: AdmissionControl | None = None) -> NodeProgress:
+def node_progress(host: Host, service: StoreService | None = None) -> NodeProgress:
     """Return the evidence for the health diagnosis that `NodeStatus` lacks.
 
     Args:
-        admission: Needed only for warnings. Readiness does not depend on it.
+        service: Needed only for warnings. Readiness does not depend on it.
     """
     led = [replica for replica in host.replicas.values() if replica.is_leader]
     waits = [(replica.gid, int(1000 * replica.measure_log_wait())) for replica in led]
     return NodeProgress(
         int(host.has_disk_space()),
         tuple(waits),
-        disk=disk_speed(host.disk_monitor),
-        is_shedding=int(admission is not None and admission.is_shedding),
+        disk=disk_speed(host),
+        is_shedding=int(service is not None and service.metrics.admission.is_shedding),
+        pacing=DebtReport() if service is None else service.pacer.reason,
     )
 
 

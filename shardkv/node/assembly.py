@@ -58,6 +58,7 @@ from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ABSENT_RECORD, ShardRecord
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.node.controller_redirect import ControllerRedirect
+from shardkv.node.debt_reports import DebtReporter
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.hinted_handoff.replicas import Replicas
@@ -167,6 +168,7 @@ class GroupServices:
         self.hint_queue: HintedWriteQueue | None = None
         host.set_disk_space_check(services.has_disk_space)
         host.pacer = self.service.throttle
+        self._debt_reporter = DebtReporter(host, transport, self.feed, self.service.pacer)
         self._services = services
         self._rng = rng
         self._routing = SlotRouting(nshards)
@@ -207,6 +209,7 @@ class GroupServices:
         self.recovery.serve(self.transport)
         self.feed.start()
         self._registrar.start()
+        self._debt_reporter.start()
         self.cluster_level.start()
 
     async def start(self, gid: GroupId) -> None:
@@ -402,6 +405,7 @@ class GroupServices:
         self.change_feed.close()
         await asyncio.gather(
             self._registrar.close(),
+            self._debt_reporter.close(),
             self.shard_sizes.close(),
             self.cluster_level.close(),
             self.recovery.close(),

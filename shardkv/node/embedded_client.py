@@ -23,6 +23,7 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import LINEARIZABLE, Consistency, reading
+from shardkv.group.server.write_pacing import WritePacer
 from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Mutation
@@ -40,10 +41,16 @@ class EmbeddedClerk(Clerk):
     """The asyncio client of an embedded store. The other arguments are `Clerk`'s."""
 
     def __init__(
-        self, *args: Any, reads: EmbeddedReads, storage_alarm: Callable[[], str], **kwargs: Any
+        self,
+        *args: Any,
+        reads: EmbeddedReads,
+        pacer: WritePacer,
+        storage_alarm: Callable[[], str],
+        **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self._reads = reads
+        self._pacer = pacer
         self._operations.storage_alarm = storage_alarm
 
     async def get_row(
@@ -82,6 +89,7 @@ class EmbeddedCalls(CallingThread):
         assert isinstance(clerk, EmbeddedClerk)
         super().__init__(clerk, cast(Any, None), on_loop)  # Only `_run` would borrow connections.
         self._reads, self._yield_gil = clerk._reads, yield_gil
+        self._pacer = clerk._pacer
 
     def read_row(self, key: bytes) -> Row:
         row: Row = self._run(self._engine, Pending(self._unsent, key), None)
@@ -115,9 +123,9 @@ class EmbeddedCalls(CallingThread):
         return pending.future
 
     def _propose(self, link: LeaderLink, leader: Address, write: Pending) -> bool:
-        """Propose a write and return True, unless the group's admission checks reject it."""
+        """Propose a write and return True, unless it may have to be paced or rejected."""
         server, data = self._reads.server, cast(bytes, write.to_wire())
-        if not server.is_durable():
+        if self._pacer.is_active or not server.is_durable():
             return False
         command = cast(Mutation, decode(data))
         has_disk_space = server.has_disk_space()

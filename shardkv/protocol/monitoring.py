@@ -1,7 +1,7 @@
 """Reports for `shardkv status` and the web UI, encoded as in `shardkv.protocol.admin`.
 
-Only `SET_MOVE_BUDGET` has a request that is not empty. Version 0.6.0 has only `ACTIVITY` and
-`DISK`, older versions have none of these RPCs, and callers continue without the reports.
+Only `SET_MOVE_BUDGET` and `REPORT_DEBT` have requests that are not empty. Version 0.6.0 has only
+`ACTIVITY` and `DISK`, older versions have none of these RPCs, and callers continue without them.
 """
 
 from typing import Final, NamedTuple
@@ -10,6 +10,7 @@ ACTIVITY: Final = "admin.activity"
 DISK: Final = "admin.disk"
 PROGRESS: Final = "admin.progress"
 PROBE: Final = "admin.probe"
+REPORT_DEBT: Final = "admin.debt"
 SET_MOVE_BUDGET: Final = "admin.move_budget"
 SIBLINGS_VARIABLE: Final = "_SHARDKV_SIBLINGS"
 """The environment variable in which a supervisor passes `NodeProgress.siblings` to its nodes."""
@@ -29,6 +30,24 @@ class Moves(NamedTuple):
     incoming: tuple[tuple[int, int, int], ...] = ()  # (gid, *`InflowMeter.measure`)
 
 
+class DebtReport(NamedTuple):
+    """A node's compaction debt, which it sends to the leaders of its groups with `REPORT_DEBT`."""
+
+    node: str = ""
+    percent: int = 0  # at 100, LevelDB blocks writes
+    cause: str = ""  # a key of `DEBT_CAUSES`
+    severe_ms: int = 0  # see `raft/host/debt_monitor.py`
+    leads: int = 0  # 1 if the node leads a group
+
+
+DEBT_CAUSES: Final = {
+    "level0": "level-0 tables are waiting for compaction",
+    "memtable": "a flush of the Raft log is waiting for a compaction",
+    "write_queue": "applied writes are waiting for the disk",
+}
+"""Describes the measures of `raft/disk/compaction_debt.py`."""
+
+
 class DiskSpeed(NamedTuple):
     """A node's measurements of its disk, as defined in `raft/host/disk_monitor.py`."""
 
@@ -38,6 +57,8 @@ class DiskSpeed(NamedTuple):
     wait_ms: int = 0  # how long the current sync or backpressure has lasted
     has_stalled: int = 0  # 1 if the disk has stalled within the last minute
     was_slow: int = 0  # 1 if it has been slow within the last minute
+    had_debt: int = 0  # 1 if its compaction debt has been high within the last minute
+    severe_debt_ms: int = 0  # for how long that debt has been severe
 
 
 class NodeProgress(NamedTuple):
@@ -49,6 +70,7 @@ class NodeProgress(NamedTuple):
     moves: Moves = Moves()
     disk: DiskSpeed = DiskSpeed()
     is_shedding: int = 0  # 1 if the node has shed load within the last few seconds
+    pacing: DebtReport = DebtReport()  # the debt for which it has just delayed writes, if any
 
 
 class Probed(NamedTuple):

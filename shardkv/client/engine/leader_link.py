@@ -167,6 +167,8 @@ class LeaderLink(Link[Pending]):
         self._frame_operations = FRAME_OPERATIONS  # The limit on the latest frame.
         self._shed: list[Pending] = []  # Operations that are about to fail.
         self._replied_at = -inf
+        self.throttled_at = -inf
+        """When the leader last responded while the link was throttled."""
         self._last_latency = 0.0
         self._steady_latency = 0.0  # The lower latency of the last two replies.
 
@@ -504,6 +506,8 @@ class LeaderLink(Link[Pending]):
         else:
             return
         self._replied_at = now
+        if throttle.is_active:
+            self.throttled_at = now
         self.backlog.on_reply(batch, attempt.seconds, now, is_throttled=throttle.is_active)
         has_evidence = self.backlog.is_shedding or now < self.backlog.newest_first_until
         self._is_calm = throttle.is_at_rest and not has_evidence

@@ -492,11 +492,15 @@ class Operations:
 
     def _on_deadline(self, pending: Pending) -> None:
         link = self._link_of(pending.shard)
-        if link is None or not link.is_overloaded or isinstance(pending, ReadPending):
+        if link is None or isinstance(pending, ReadPending):
             self._give_up(pending, "request timed out")
-        elif pending.priority == BULK and not pending.future.done():
-            self._deadlines.add(pending, self._loop.time() + pending.timeout)
-        elif pending.maybe_applied:
+            return
+        now = self._loop.time()
+        # Bulk work gets its whole timeout after the leader has last held it back.
+        extended = (now if link.is_overloaded else link.throttled_at) + pending.timeout
+        if pending.priority == BULK and extended > now and not pending.future.done():
+            self._deadlines.add(pending, extended)
+        elif pending.maybe_applied or not link.is_overloaded:
             self._give_up(pending, "request timed out")
         else:
             self._fail(pending, link.shed_error())

@@ -15,6 +15,9 @@ Invariants:
 4. **Stalls that hit the replicas in turn do not move leadership,** unless one lasts `HUNG_MS`.
    Compaction causes such stalls, and a successor would be next. The first one cannot be told from
    a failing disk, so Raft's own rules apply to it (`Leader._check_disk`, `Host._check_stall`).
+5. **Compaction debt that the replicas share does not move leadership,** even at the first stall. A
+   leader that alone cannot reduce its debt hands over after `STUCK_DEBT_MS`, because pacing keeps
+   it from stalling but slows down its groups.
 
 A peer that does not report on its disk counts neither as better nor as stalling, which leaves only
 Raft's own rules. None of this affects safety, because a leader may hand over at any time.
@@ -29,7 +32,7 @@ from typing import Final, NamedTuple
 from labrpc.transport import Transport
 from raft.core.quorum import VoterConfig
 from raft.host.background import cancel_and_wait, start_supervised_task
-from raft.host.disk_monitor import STALL_MS, DiskMonitor
+from raft.host.disk_monitor import STALL_MS
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import NO_REPLICA
@@ -46,6 +49,8 @@ ASK_AFTER_MS: Final = 500
 """A wait for the disk after which the peers are asked, early enough to precede Raft's own rules."""
 FASTER_FACTOR: Final = 3
 HUNG_MS: Final = 8000
+STUCK_DEBT_MS: Final = 30_000
+"""Severe debt that lasts this long, although writes are paced, is more than a long compaction."""
 TOLERANCE_SECONDS: Final = 3.0
 """How long one comparison suspends Raft's own rules. They resume unless it is repeated."""
 RETRY_SECONDS: Final = 5.0
@@ -60,8 +65,9 @@ class Peer(NamedTuple):
     has_disk_space: bool = True
 
 
-def disk_speed(monitor: DiskMonitor) -> DiskSpeed:
+def disk_speed(host: Host) -> DiskSpeed:
     """Return this node's report on its disk."""
+    monitor = host.disk_monitor
     return DiskSpeed(
         is_reported=1,
         slow_ms=monitor.slow_ms,
@@ -69,6 +75,8 @@ def disk_speed(monitor: DiskMonitor) -> DiskSpeed:
         wait_ms=monitor.measure_wait_ms(),
         has_stalled=int(monitor.has_stalled),
         was_slow=int(monitor.was_slow),
+        had_debt=int(host.debt_monitor.was_high),
+        severe_debt_ms=host.debt_monitor.severe_ms,
     )
 
 
@@ -77,6 +85,10 @@ def is_doing_better(peer: Peer, own: DiskSpeed) -> bool:
 
     The leader's sync overlaps with the round trip to its followers, so only the excess counts.
     """
+    if peer.disk.severe_debt_ms or (peer.disk.had_debt and own.had_debt):
+        return False
+    if own.severe_debt_ms >= STUCK_DEBT_MS and not (peer.disk.was_slow or peer.disk.has_stalled):
+        return True
     own_ms = own.wait_ms if own.wait_ms >= HUNG_MS and own.has_stalled else own.slow_ms
     peer_ms = max(peer.disk.latency_ms, peer.disk.wait_ms)
     return peer.disk.wait_ms < STALL_MS and FASTER_FACTOR * peer_ms < own_ms - peer.round_trip_ms
@@ -122,7 +134,8 @@ class SlowDiskHandover:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             is_suspect = monitor.measure_wait_ms() >= ASK_AFTER_MS or monitor.slow_ms
-            if is_suspect and (view := self._view()) is not None:
+            is_stuck = self._host.debt_monitor.severe_ms >= STUCK_DEBT_MS
+            if (is_suspect or is_stuck) and (view := self._view()) is not None:
                 await self._compare(view)
 
     async def _compare(self, view: View) -> None:
@@ -131,9 +144,11 @@ class SlowDiskHandover:
         nodes = [node for node in clients if node in voters and node != host.node]
         replies = await asyncio.gather(*(self._ask(clients[node]) for node in nodes))
         peers = {node: peer for node, peer in zip(nodes, replies, strict=True) if peer is not None}
-        own = disk_speed(host.disk_monitor)
+        own = disk_speed(host)
         better = {node: peer for node, peer in peers.items() if is_doing_better(peer, own)}
-        stalling = {node for node, peer in peers.items() if peer.disk.has_stalled}
+        stalling = {
+            node for node, peer in peers.items() if peer.disk.has_stalled or peer.disk.had_debt
+        }
         if better:
             self.outpaced_at = self._clock()
         for replica in host.replicas.values():

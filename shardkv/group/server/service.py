@@ -20,7 +20,8 @@ from shardkv.group.server.invalid_operations import serve_valid_part
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS
+from shardkv.group.server.write_pacing import stored_bytes
+from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.feature_levels import FORMAT_QUERY
@@ -80,6 +81,8 @@ class StoreService:
         self.metrics = services.metrics
         self.sampler = TrafficSampler(self.metrics.clock)
         self.throttle = TransferThrottle(self._client_operations, self.metrics.clock)
+        self.pacer = self.throttle.writes
+        self.metrics.admission.is_pacing = self._is_pacing
         self._tracing = services.tracing
         self._loop = asyncio.get_running_loop()
         new_queue = partial(
@@ -95,6 +98,9 @@ class StoreService:
         transport.serve(FORMAT_QUERY, handle_format_query)
         transport.serve(migration.PULL, self.pull)
         transport.serve(migration.TAKEOVER, self.report_takeover)
+
+    def _is_pacing(self) -> bool:
+        return self.pacer.reason.percent > 0
 
     def _client_operations(self) -> int:
         """Return the number of client operations that this node has served or replicated."""
@@ -116,12 +122,39 @@ class StoreService:
                 invalid = str(error)
         if frame is None:
             return await serve_valid_part(method, body, invalid, partial(self.kv, method=method))
+        if self.pacer.is_active:
+            return encode_reply(await self._pace_frame(frame, method, CALLER.get()))
         return encode_reply(await self.handle_frame(frame, method, CALLER.get()))
 
+    async def _pace_frame(self, frame: Frame, method: str, caller: Caller) -> Reply:
+        """Handle a frame once compaction can keep up with its writes, or have it resent."""
+        server, size = self.groups.get(frame.gid), stored_bytes(frame.operations)
+        if (
+            server is None
+            or not (size and server.rsm.is_leader)
+            or caller.priority == CONTROL
+            or self.pacer.try_admit(size, caller, server.replica.core)
+        ):
+            return await self.handle_frame(frame, method, caller)
+        if frame.is_urgent:
+            return await self.handle_frame(frame, method, caller, is_full=True)
+        arrived_at = self._loop.time()
+        seconds_max = min(WAIT_SECONDS_MAX, caller.deadline - arrived_at)
+        if await self.pacer.wait(size, caller, server.replica.core, seconds_max):
+            delay = self._loop.time() - arrived_at
+            reply = await self.handle_frame(frame, method, caller)
+        else:
+            reply, delay = Reply(Status.BUSY, server.machine.config_number), RETRY_SECONDS
+        return _with_delay(reply, delay + reply.delay_ms / 1000) if caller.is_annotated else reply
+
     async def handle_frame(
-        self, frame: Frame, method: str = KV, caller: Caller = _THIS_NODE
+        self, frame: Frame, method: str = KV, caller: Caller = _THIS_NODE, is_full: bool = False
     ) -> Reply:
-        """Admit a decoded frame, have its group run it, and count its operations."""
+        """Admit a decoded frame, have its group run it, and count its operations.
+
+        Args:
+            is_full: Whether to reject all writes but those that unlock keys.
+        """
         server = self.groups.get(frame.gid)
         if server is None:
             return Reply(Status.NO_SUCH_GROUP)
@@ -136,13 +169,13 @@ class StoreService:
             await self._require_feature_level(server, frame, method)
 
         queue = self.write_queue if write_bytes else self.read_queue
-        ticket, is_full = None, False
+        ticket = None
         if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
             cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
             ticket = queue.try_admit(cost, caller)
             # Commands that unlock keys never wait, even if their frame has other commands too.
-            is_full = ticket is None and frame.is_urgent
-            if is_full:
+            if ticket is None and frame.is_urgent:
+                is_full = True
                 ticket = queue.try_admit(cost, caller._replace(priority=CONTROL))
             elif ticket is None:
                 ticket = await queue.wait(cost, caller)

@@ -4,8 +4,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from labrpc.calls import BULK, Caller
+from raft.core.raft import Raft
 from raft.types import GroupId
 from shardkv.group.server.move_budget import MoveBudget
+from shardkv.group.server.write_pacing import WritePacer
 from shardkv.limits import TRANSFERS_MAX
 from shardkv.util.backoff import RateLimit
 
@@ -16,6 +19,8 @@ SLOW_CHUNK_SECONDS: Final = 0.05
 
 On a slow link or disk, a whole batch could delay heartbeats for as long as an election timeout.
 """
+DEBT_WAIT_SECONDS_MAX: Final = 2.0
+"""The longest wait for compaction. It is well below the timeout of a snapshot's chunk."""
 
 
 class TransferThrottle:
@@ -33,6 +38,8 @@ class TransferThrottle:
     def __init__(self, client_operations: Callable[[], int], clock: Callable[[], float]) -> None:
         self.clock = clock
         self.budget: Final = MoveBudget()
+        self.writes: Final = WritePacer()
+        """Paces transfers and client writes together by compaction debt."""
         self.received: Final = RateLimit()
         """The limit on incoming shard data, which also applies to an idle node."""
         self.paused_seconds = 0.0
@@ -70,6 +77,13 @@ class TransferThrottle:
                 await asyncio.sleep(pause)
             finally:
                 self._paused -= 1
+
+    def reserve(self, size: int, core: Raft | None = None) -> "asyncio.Future[bool] | None":
+        """See `raft.host.pacing.Pacer`."""
+        caller = Caller(object(), priority=BULK)  # A chunk is not retried, so it keeps no credit.
+        if not self.writes.is_active or self.writes.try_admit(size, caller, core):
+            return None
+        return self.writes.wait(size, caller, core, DEBT_WAIT_SECONDS_MAX)
 
     def _sample(self) -> None:
         now = self._loop.time()

@@ -41,6 +41,7 @@ admin.check_peers    USER     DEFERRED
 admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
+admin.debt           OPERATE  DEFERRED
 admin.disk           USER     ANSWERED
 admin.events         USER     UNREGISTERED
 admin.health         USER     DEFERRED
