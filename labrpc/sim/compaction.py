@@ -16,7 +16,7 @@ class CompactionBacklog:
 
     Attributes:
         bytes_per_second: The speed of compaction. By default, no backlog ever forms.
-        stops: How often the backlog has reached `stop_bytes`.
+        stops: How often the backlog has reached `STOP_BYTES`.
 
     Args:
         on_stop: Receives a future when writes stop, and None just before that future resolves.
@@ -24,7 +24,6 @@ class CompactionBacklog:
 
     def __init__(self, on_stop: "Callable[[asyncio.Future[None] | None], None]") -> None:
         self.bytes_per_second = inf
-        self.stop_bytes = STOP_BYTES
         self.stops = 0
         self.on_debt: Callable[[], None] | None = None
         self._on_stop = on_stop
@@ -33,7 +32,7 @@ class CompactionBacklog:
 
     @property
     def debt(self) -> tuple[float, str]:
-        debt = (self._bytes / self.stop_bytes - FREE_SHARE) / (1 - FREE_SHARE)
+        debt = (self._bytes / STOP_BYTES - FREE_SHARE) / (1 - FREE_SHARE)
         return (min(debt, 1.0), "level0") if debt > 0 else (0.0, "")
 
     def add(self, size: int) -> None:
@@ -41,7 +40,7 @@ class CompactionBacklog:
         if size and not self._bytes:
             loop.call_later(STEP_SECONDS, self._compact)
         self._bytes += size
-        if self._bytes >= self.stop_bytes and self._stop is None:
+        if self._bytes >= STOP_BYTES and self._stop is None:
             self.stops += 1
             self._stop = loop.create_future()
             self._on_stop(self._stop)

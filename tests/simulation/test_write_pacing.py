@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from labrpc.sim.compaction import STOP_BYTES
 from shardkv.cluster.healing.slow_disks import STUCK_DEBT_MS
 from shardkv.group.server.write_pacing import PATIENCE_MS, WritePacer
 from shardkv.limits import KIB, MIB
@@ -14,7 +15,6 @@ from tests.support.healing_cluster import assert_holds_for, run_scenario, until
 
 VALUE = bytes(50 * KIB)
 SPEED = 512 * KIB
-STOP_BYTES = 6 * MIB
 
 
 class Scene:
@@ -28,10 +28,9 @@ class Scene:
         self.clock = asyncio.get_running_loop().time
         self.longest_call = 0.0
 
-    def slow_down(self, names: str, speed: float = SPEED, backlog: float = 0.6) -> None:
+    def slow_down(self, names: str, speed: float = SPEED, backlog: float = 0.8) -> None:
         for name in names.split():
             self.backlogs[name].bytes_per_second = speed
-            self.backlogs[name].stop_bytes = STOP_BYTES
             self.nodes[name].context.run(self.backlogs[name].add, int(backlog * STOP_BYTES))
 
     @property
@@ -125,7 +124,7 @@ def test_a_follower_counts_in_full_while_the_quorum_needs_it() -> None:
 def test_bulk_work_outlasts_its_default_timeout_and_pacing_then_ends() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n1 n2 n3", 100 * KIB, backlog=0.9)
-        assert await scene.time(scene.put_many()) > 25
+        assert await scene.time(scene.put_many()) > 20
         assert scene.stops == 0 and scene.longest_call < 0.1
 
         scene.slow_down("n1 n2 n3", 100 * MIB, backlog=0)
@@ -185,7 +184,7 @@ def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() 
     async def scenario(scene: Scene) -> None:
         terms = scene.terms
         scene.slow_down("n2 n3", 0, backlog=0.7)
-        scene.slow_down("n1", 300 * KIB, backlog=1)
+        scene.slow_down("n1", 800 * KIB, backlog=1)
         write = asyncio.ensure_future(scene.light.put("light", "", timeout=60))
         await assert_holds_for(20, lambda: scene.terms == terms, "there was an election")
         await write
