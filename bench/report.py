@@ -15,6 +15,7 @@ from bench.pages import (
     embedded,
     features,
     headline,
+    large_data,
     listing,
     overload,
     overload_plot,
@@ -52,7 +53,8 @@ RUNNING: Final = """\
 The benchmarks need Linux and an idle machine, and `TMPDIR` must be on a real disk for fsync to
 count. The row with a CPU quota and `bench.overload` need writable cgroups, and power losses and
 `bench.elections` need root and nftables. Clusters use ports from 8300, or from `BENCH_PORT`. Failed
-operations never count toward a rate. Except in `bench.overload`, they make the command fail.
+operations never count toward a rate. Except in `bench.overload` and `bench.large_data`, they make
+the command fail.
 
 Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` package:
 
@@ -63,6 +65,9 @@ To repeat another section, run its command with `.venv/bin/python`, and then
 `python -m bench.report`. Transactions, locks and watches include etcd if `golang-go` and
 `golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`,
 and the embedded and shared ones need `make dev`.
+
+`bench.large_data --publish` adds each run to those on this page, and replaces a run with the same
+load if it repeats all of that run's steps. To start over, delete `bench/results/large-data.json`.
 """
 
 Results: TypeAlias = Mapping[str, Found]
@@ -77,6 +82,7 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "join": ("bench.join", sizing.join),
     "events": ("bench.events", sizing.events),
     "growth-5m": ("bench.growth --out growth-5m", sizing.growth),
+    "large-data": ("bench.large_data --publish", large_data.large_data),
     "scaleout": ("bench.scaleout", sizing.scaleout),
     "groups": ("bench.groups", sizing.groups),
     "transactions": ("bench.transactions", features.transactions),
@@ -93,6 +99,8 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "redis-collections": ("bench.redis_collections", features.redis_collections),
 }
 """For each result file, in page order: the module that writes it, and its section."""
+MERGED: Final = frozenset({"large-data"})
+"""Result files that collect separate `runs`, each with its own date, build and options."""
 
 
 def main() -> None:
@@ -134,7 +142,8 @@ def _sections(results: Results) -> Iterator[str]:
     for name, (module, section) in SECTIONS.items():
         if name in results:
             yield from map(wrap, section(results[name]))
-            yield _provenance(module, results[name], results["clients"]["about"])
+            for run in results[name]["runs"] if name in MERGED else [results[name]]:
+                yield _provenance(module, run, results["clients"]["about"])
 
 
 def _provenance(module: str, found: Found, usual: Found) -> str:
@@ -150,6 +159,8 @@ def _provenance(module: str, found: Found, usual: Found) -> str:
     if about["cores"] != usual["cores"]:
         facts.append(f"{about['cores']} cores")
     facts += [about["processor"], f"load average {about['load_before']:.1f}"]
+    if "date" in found:
+        facts.append(found["date"])
     command = " ".join(["python -m", module, *_arguments(about["options"])])
     return f"<sub>{', '.join(facts)}: `{command}`</sub>\n"
 

@@ -22,7 +22,14 @@ from bench import report
 from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
 from bench.large_data.dataset import HEADER
 from bench.large_data.deployment import deployed
-from bench.large_data.experiment import STEPS, Experiment
+from bench.large_data.experiment import (
+    DOWN_SECONDS,
+    ETCD_BATCHES,
+    IDLE_SECONDS,
+    STEPS,
+    WRITE_MB_PER_SECOND,
+    Experiment,
+)
 from bench.large_data.figures import describe
 from bench.measuring import RESULTS, about, positive, save
 from bench.pages.tables import Found
@@ -58,11 +65,11 @@ def _parser() -> argparse.ArgumentParser:
     for flag, kind, default, text in (
         ("--megabytes", _count, 2000, "the total size of the values"),
         ("--passes", _count, 3, "overwrites of every key; odd passes are in random order"),
-        ("--batches", _count, 1, "batches that shardkv's loader has in flight"),
-        ("--etcd-batches", _count, 1, "batches that etcd's loader has in flight"),
-        ("--write-rate", positive, 5.0, "MB/s of writes during the steps from restart to delete"),
-        ("--down-seconds", positive, 60.0, "how long the restarted follower is down"),
-        ("--idle-seconds", positive, 120.0, "the longest wait for disk space to be freed"),
+        ("--batches", _count, 1, "batches that the loader has in flight"),
+        ("--etcd-batches", _count, ETCD_BATCHES, "the same for etcd, except with plain puts"),
+        ("--write-rate", positive, WRITE_MB_PER_SECOND, "MB/s of writes from restart to delete"),
+        ("--down-seconds", positive, DOWN_SECONDS, "how long the restarted follower is down"),
+        ("--idle-seconds", positive, IDLE_SECONDS, "the longest wait for disk space to be freed"),
         ("--step-seconds", positive, 1200.0, "the time after which a step fails"),
     ):
         add(flag, type=kind, default=default, metavar="N", help=f"{text} (default: {default:g})")

@@ -26,6 +26,11 @@ STEPS: Final = {
     "embedded": ("load", "overwrite", "idle", "delete", "read"),
 }
 """The steps of each system, in the order in which they run."""
+ETCD_BATCHES: Final = 4
+"""On two cores, etcd loads more slowly with 1, 2 or 8 batches in flight."""
+WRITE_MB_PER_SECOND: Final = 5.0
+DOWN_SECONDS: Final = 60.0
+IDLE_SECONDS: Final = 120.0
 POLL_SECONDS: Final = 0.5
 BACKUP_MIB_PER_SECOND: Final = 1000
 """High enough to measure the cluster instead of the limit."""
@@ -107,7 +112,9 @@ class Experiment:
         return self._write_all(is_shuffled)
 
     def _write_all(self, is_shuffled: bool) -> Result:
-        batches = self._options.etcd_batches if self._deployment.etcd else self._options.batches
+        batches = self._options.batches
+        if self._deployment.etcd is not None and self._options.method == "put_many":
+            batches = self._options.etcd_batches
         self._deployment.loader.run("write_all", is_shuffled, batches, seconds=self._remaining())
         return {}
 

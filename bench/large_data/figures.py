@@ -1,4 +1,4 @@
-"""Derive figures from a step's result, and compare them with the targets."""
+"""The targets, and the figures that are derived from a step's result."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -8,11 +8,21 @@ from bench.pages.tables import Found
 CALL_SECONDS_MAX: Final = 1.0
 MEMORY_MB_MAX: Final = 250
 DISK_RATIO_MAX: Final = 2.0
+LAST_GIGABYTE_RATIO_MIN: Final = 0.5
+TARGET_VALUE_BYTES: Final = 4000
+"""The next two targets apply only to a load of values of this size."""
+ETCD_RATIO_MIN: Final = 0.8
+AMPLIFICATION_MAX: Final = 3.0
 
 
 def rate(step: Found) -> float:
     """Return the MB of values per second that a step processed."""
     return float(step.get("bytes", step["stored_bytes"]) / 1e6 / step["seconds"])
+
+
+def write_rate(step: Found) -> float:
+    """Return the MB per second that the loader stored, including during a step's fixed waits."""
+    return float(step["stored_bytes"] / 1e6 / step["total_seconds"])
 
 
 def write_amplification(step: Found) -> float:
@@ -46,7 +56,7 @@ def _facts(step: Found) -> Iterator[str]:
         ratios = (f"{written / stored:.1f}" for written in step["written_bytes"].values())
         yield f"written/stored {' '.join(ratios)}"
         if "bytes" in step:
-            yield f"background writes {stored / 1e6 / step['total_seconds']:.1f} MB/s"
+            yield f"background writes {write_rate(step):.1f} MB/s"
     yield f"memory {step['memory_mb']:.0f} MB"
     nodes = " ".join(f"{seconds:.1f}" for seconds in step["node_cpu_seconds"].values())
     yield f"CPU s: nodes {nodes}, loader {step['loader_cpu_seconds']:.1f}"
