@@ -110,7 +110,7 @@ CHUNK_ROW_OVERHEAD_BYTES: Final = 16
 BUSY_CHUNK_BYTES: Final = 144 * KIB
 """Replaces `CHUNK_BYTES_MAX` while the source's or the destination's node is serving clients.
 
-A full chunk must still be stored as a large value (`raft/disk/large_values.py`). Smaller ones go
+A full chunk must still be stored as a large value (`raft/disk/large_values/`). Smaller ones go
 through the log's tables, whose compactions delay clients more than the chunks do.
 """
 MOVE_BUDGET_PERCENT: Final = 15

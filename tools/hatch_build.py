@@ -66,6 +66,7 @@ COMPILED = (
     "raft/disk/group_log.py",
     "raft/disk/range_heads.py",
     "raft/disk/leveldb.py",
+    "raft/disk/leveldb_batches.py",
     "raft/disk/leveldb_reclaim.py",
     "raft/disk/leveldb_rows.py",
     "raft/disk/log_store.py",

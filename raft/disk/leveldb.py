@@ -36,28 +36,34 @@ import os
 import re
 import weakref
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from math import inf
 from pathlib import Path
-from sys import maxsize
-from time import perf_counter, sleep, thread_time
+from time import perf_counter, thread_time
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from labrpc.system.durability import sync_directory
 from raft import file_checks
 from raft.disk.compaction_debt import DebtMeter
 from raft.disk.delete_runs import is_cleanup_batch
-from raft.disk.large_values import (
-    DEAD_BYTES_MAX,
-    DEAD_SECONDS,
+from raft.disk.large_values.links import RecentValueFiles
+from raft.disk.large_values.references import (
     REFERENCE_PREFIX,
-    LargeValues,
-    RecentValueFiles,
     Reference,
     ValueDamaged,
     decode_reference,
 )
+from raft.disk.large_values.rewriter import FileRewriter, RewriterParts
+from raft.disk.large_values.store import (
+    DEAD_BYTES_MAX,
+    DEAD_SECONDS,
+    UNFLUSHED_BYTES_MAX,
+    LargeValues,
+    RetiredFile,
+)
+from raft.disk.leveldb_batches import fill_batch
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_files import (
     INFO_LOG,
@@ -70,18 +76,25 @@ from raft.disk.leveldb_files import (
     set_wal_aside,
     truncate_torn_tail,
 )
-from raft.disk.leveldb_options import DATA_OPTIONS, LOG_OPTIONS, MIB, LevelDBOptions
+from raft.disk.leveldb_options import (
+    COMPRESSED_CACHE_BYTES,
+    DATA_OPTIONS,
+    LOG_OPTIONS,
+    MIB,
+    LevelDBOptions,
+)
 from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import (
     KEYSPACE_END,
     LevelDBSnapshot,
+    find_references,
     index_rows,
     read_head,
     rows_between,
     rows_from,
 )
 from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
-from raft.disk.preallocation import RECORD_BYTES, WalPreallocator, newest_wal
+from raft.disk.preallocation import WalPreallocator, newest_wal
 from raft.disk.process import (
     OnFailure,
     abort_process,
@@ -108,7 +121,7 @@ RUN_BATCH_MIN: Final = 100
 """A batch is scanned for runs of deletes if it is a cleanup or has at least this many rows."""
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
-QUEUED_BYTES_MAX: Final = 4 * BUFFER_BYTES_MAX
+QUEUED_BYTES_MAX: Final = 3 * BUFFER_BYTES_MAX
 """Backpressure starts when this many bytes are queued for LevelDB, and ends at half as many."""
 RANGE_ROWS: Final = 16
 """A range scan has to check every buffered row. If there are more than this, the buffer is
@@ -136,8 +149,6 @@ are worth their cost. At that rate, new rows fill a table only every 15 minutes.
 """
 DIRECTORY_POLL_SECONDS: Final = 0.1
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
-_YIELD_ROWS: Final = 256
-"""The writer thread yields to the event loop after this many rows."""
 
 
 def _open_database(path: Path, options: LevelDBOptions, create: bool) -> "DB":
@@ -148,12 +159,30 @@ def _open_database(path: Path, options: LevelDBOptions, create: bool) -> "DB":
         paranoid_checks=True,
         write_buffer_size=options.write_buffer_bytes,
         max_open_files=options.open_files_max,
-        lru_cache_size=options.cache_bytes,
+        lru_cache_size=COMPRESSED_CACHE_BYTES if options.compression else options.cache_bytes,
         block_size=options.block_bytes,
         max_file_size=options.file_bytes,
         compression=options.compression,
         bloom_filter_bits=options.bloom_filter_bits,
     )
+
+
+def _finish_opening(
+    path: Path,
+    db: "DB",
+    options: LevelDBOptions,
+    source: RecentValueFiles | None,
+    sink: RecentValueFiles | None,
+) -> LargeValues:
+    """Return the value files of a database that has just been opened, or close it and raise."""
+    try:
+        sync_directory(path)  # LevelDB does not do this after renaming CURRENT
+        allow_info_log_rotation(path / INFO_LOG)
+        find = partial(find_references, db)
+        return LargeValues(path, index_rows(db, path), find, options, source=source, sink=sink)
+    except BaseException:
+        db.close()  # a retained exception would keep LevelDB's lock alive
+        raise
 
 
 class LevelDB:
@@ -188,19 +217,7 @@ class LevelDB:
         self.can_create_files: Callable[[], bool] = lambda: True
         """While this returns False, flushes wait and manual compactions are skipped."""
         self._db = _open_database(path, options, create)
-        try:
-            sync_directory(path)  # LevelDB does not do this after renaming CURRENT
-            allow_info_log_rotation(path / INFO_LOG)
-            self._large = LargeValues(
-                path,
-                index_rows(self._db, path),
-                source=source,
-                sink=sink,
-                threshold=maxsize if options.compression else options.large_bytes,
-            )
-        except BaseException:
-            self._db.close()  # a retained exception would keep this object and LevelDB's lock alive
-            raise
+        self._large = _finish_opening(path, self._db, options, source, sink)
         self._shared_get: Callable[[bytes], bytes | None] | None
         self._shared_get = partial(self._db.get, verify_checksums=True)
         self._reader: RawIterator | None = None
@@ -221,6 +238,8 @@ class LevelDB:
         self._reclaimer = Reclaimer(
             path, self._db, self._worker, self._submit_buffer, self._guard, self._is_usable
         )
+        self._rewriter = self._make_rewriter()
+        self._uses_sync = False  # whether the database uses `sync` instead of `write`
         self.space: Final = self._make_space(options)
         """Measures and frees the space of deleted rows."""
         self._queued_syncs: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
@@ -232,10 +251,24 @@ class LevelDB:
         self._dead_timer: asyncio.TimerHandle | None = None
         self.on_large_value: Callable[[], object] | None = None
         """Called once, when a batch from `write` is first stored while large-value files exist."""
+        self.on_large_batch: Callable[[], object] | None = None
+        """Called after each batch, once one has been large enough for a batch file."""
         self.syncs: Final = Histogram()
         """The latency of synced batches."""
         self.buffer_reads = self.table_reads = 0
         """The numbers of point reads served from the write buffer and from LevelDB."""
+
+    def _make_rewriter(self) -> FileRewriter:
+        return FileRewriter(
+            RewriterParts(
+                self._large,
+                write=self._write_rewritten,
+                spare_bytes=lambda: self.space.spare_bytes(),
+                submit=lambda job, done: self._worker.submit(lambda: self._guard(job), done),
+                can_run=lambda: not self._reclaimer.is_closing and self.can_create_files(),
+                release_files=self._release_files,
+            )
+        )
 
     def _make_space(self, options: LevelDBOptions) -> DatabaseSpace:
         return DatabaseSpace(
@@ -246,10 +279,12 @@ class LevelDB:
                 self._large,
                 self._worker,
                 self._reclaimer,
+                self._rewriter,
                 guarded=self._guard,
                 buffered=lambda: self._buffer.bytes + self._queued_bytes,
                 submit_buffer=self._submit_buffer,
                 close_reader=self._close_reader,
+                release_files=self._release_files,
                 flush=self.flush,
             )
         )
@@ -347,12 +382,14 @@ class LevelDB:
                 opened._large.remove_orphans()
                 return opened
             try:
-                return cls(path, options, locks, on_failure, create, source, sink)
+                opened = cls(path, options, locks, on_failure, create, source, sink)
             except binding().CorruptionError as damage:
                 if create:
                     raise
                 with truncate_torn_tail(path, damage):
-                    return cls(path, options, locks, on_failure, create, source, sink)
+                    opened = cls(path, options, locks, on_failure, create, source, sink)
+            opened._uses_sync = not create
+            return opened
         except (binding().Error, OSError) as error:
             for lock in locks:
                 release_lock(lock)
@@ -425,12 +462,14 @@ class LevelDB:
         if value is not MISSING:
             return value
         try:
-            value = REFERENCE_PREFIX if self._shared_get is None else self._shared_get(key)
-        except binding().Error as error:
+            value = MISSING if self._shared_get is None else self._shared_get(key)
+            if value is MISSING:
+                raise Unavailable("the database is closed")
+            if value is None or value < REFERENCE_PREFIX:
+                return value
+            return self._large.read(value, False)
+        except (binding().Error, ValueDamaged) as error:
             raise Unavailable(error_text(error)) from error
-        if value is not None and value.startswith(REFERENCE_PREFIX):
-            raise Unavailable("the value is in a file, or the database is closed")
-        return value
 
     def _check_slow_miss(self, rows: "RawIterator", key: bytes) -> None:
         """Check whether a slow miss was caused by tombstones, and if so, use `DB.get` for a while.
@@ -508,12 +547,7 @@ class LevelDB:
                     if rows is not None:
                         head = first_rows(rows, rows_max, bytes_max, skip)
                     else:
-                        head = read_head(raw, lo, hi, rows_max, bytes_max, skip)
-                        if self._large.used and any(
-                            v.startswith(REFERENCE_PREFIX) for _, v in head.rows
-                        ):
-                            rows = self._large.resolve_rows(rows_from(raw, lo, hi), self._fail)
-                            head = first_rows(rows, rows_max, bytes_max, skip)
+                        head = read_head(raw, lo, hi, rows_max, bytes_max, skip, self._large)
                     bytes_max -= head.size
                     found.append(head)
             finally:
@@ -593,6 +627,10 @@ class LevelDB:
     def reclaim(self) -> None:
         """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
         self._reclaimer.reclaim()
+        if self._large.used:
+            self._submit_buffer()  # Deletes free a file only once they reach the writer thread.
+        if not self._reclaimer.snapshots:
+            self._rewriter.on_low_space()
         self._flush_obsolete_files(1)
 
     async def flush(self) -> None:
@@ -661,35 +699,19 @@ class LevelDB:
         if self.before_sync is not None:
             self.before_sync()
         self._in_flight, self._queued_syncs = self._queued_syncs, []
-        batches = [batch for batch, _ in self._in_flight]
+        self._uses_sync = True
+        rows = chain.from_iterable([batch for batch, _ in self._in_flight])
         self._worker.submit(
-            lambda: self._guard(lambda: self._write_synced(batches)), self._confirm_sync
+            lambda: self._guard(lambda: self._write_synced(rows)), self._confirm_sync
         )
 
-    def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
-        combined = self._db.write_batch(sync=True)
-        put, delete, large = combined.put, combined.delete, self._large
-        size, deletes = RECORD_BYTES, 0
+    def _write_synced(self, rows: Iterable[Write], retired: Sequence[RetiredFile] = ()) -> None:
+        combined, large = self._db.write_batch(sync=True), self._large
         started = perf_counter()
-        for batch in batches:
-            for key, value in batch:
-                size += len(key) + RECORD_BYTES
-                if value is not None and (
-                    len(value) >= large.threshold
-                    or (value >= REFERENCE_PREFIX and value.startswith(REFERENCE_PREFIX))
-                ):
-                    size += large.put(key, value, put, delete)
-                    continue
-                if large.files_by_key:
-                    large.discard(key, delete)
-                if value is None:
-                    delete(key)
-                    deletes += 1
-                else:
-                    size += len(value)
-                    put(key, value)
+        size, deletes = fill_batch(
+            combined.put, combined.delete, rows, retired, large, yields=False
+        )
         self._reclaimer.deletes += deletes
-        large.sync()
         self.space.written += size
         self._preallocator.reserve(size)
         combined.write()
@@ -717,8 +739,10 @@ class LevelDB:
             queued, self._queued_syncs = self._queued_syncs, []
             for _, future in queued:
                 resolve_future(future, error)
-        elif self._queued_syncs:
-            self._start_sync()
+        else:
+            if self._queued_syncs:
+                self._start_sync()
+            self._after_batch()
         self._notify_closer()
 
     # Buffered writes and flushes
@@ -732,32 +756,16 @@ class LevelDB:
             self.debt_gauge.measure_soon()
             self.space.written += size
             self._worker.submit(
-                lambda: self._guard(lambda: self._write_unsynced(batch)),
+                lambda: self._guard(lambda: self._write_unsynced(batch.items())),
                 lambda error: self._on_batch_written(batch, size, error),
             )
 
-    def _write_unsynced(self, batch: Batch) -> None:
+    def _write_unsynced(self, rows: Iterable[Write], retired: Sequence[RetiredFile] = ()) -> None:
         combined = self._db.write_batch()
-        put, delete, large = combined.put, combined.delete, self._large
-        deletes = 0
-        for number, (key, value) in enumerate(batch.items(), 1):
-            if value is not None and (
-                len(value) >= large.threshold
-                or (value >= REFERENCE_PREFIX and value.startswith(REFERENCE_PREFIX))
-            ):
-                large.put(key, value, put, delete)
-                continue
-            if large.files_by_key:
-                large.discard(key, delete)
-            if value is None:
-                delete(key)
-                deletes += 1
-            else:
-                put(key, value)
-            if number % _YIELD_ROWS == 0:
-                sleep(0)
+        _, deletes = fill_batch(
+            combined.put, combined.delete, rows, retired, self._large, yields=True
+        )
         self._reclaimer.deletes += deletes
-        large.sync()
         combined.write()
         self._check_priority()
 
@@ -782,15 +790,18 @@ class LevelDB:
                 callback, self.on_large_value = self.on_large_value, None
                 callback()
             self._flush_obsolete_files(DEAD_BYTES_MAX)
+            self._after_batch()
         if self.backpressure is not None and self._queued_bytes <= QUEUED_BYTES_MAX // 2:
             backpressure, self.backpressure = self.backpressure, None
             resolve_future(backpressure, None)
         self._notify_closer()
 
     def _flush_obsolete_files(self, bytes_min: int) -> None:
-        """Flush if at least `bytes_min` bytes of obsolete files are waiting for a flush."""
+        """Flush if at least `bytes_min` bytes of obsolete files, or many new ones, wait for it."""
         can_flush = self._flush is None and self._failed is None and not self._db.closed
-        if can_flush and self._large.dead_bytes >= bytes_min and self.can_create_files():
+        large = self._large
+        is_due = large.dead_bytes >= bytes_min or large.unflushed_bytes >= UNFLUSHED_BYTES_MAX
+        if can_flush and is_due and self.can_create_files():
             self._flush = self._begin_flush()
 
     def _flush_on_timer(self) -> None:
@@ -827,7 +838,7 @@ class LevelDB:
         done, self._flush = self._flush, None
         self.debt_gauge.measure_soon()
         assert done is not None
-        self._large.remove_obsolete()
+        self._remove_obsolete_files()
         resolve_future(done, error)
         following, self._flush_next = self._flush_next, None
         if following is not None and error is not None:
@@ -846,6 +857,32 @@ class LevelDB:
     def _notify_closer(self) -> None:
         if self._idle is not None and not self._is_busy:
             resolve_future(self._idle, None)
+
+    # Batch files
+
+    def _after_batch(self) -> None:
+        if self._large.wants_batch_files and self.on_large_batch is not None:
+            self.on_large_batch()
+        if self._large.batch_files.files:
+            self._rewriter.after_write(merge=not self._uses_sync)  # Log entries are short-lived.
+
+    def _write_rewritten(self, rows: Sequence[Write], retired: Sequence[RetiredFile]) -> None:
+        """Write the batch of a rewrite in the same way as the database's other batches."""
+        if self._uses_sync:
+            self.space.rewrites += 1
+            self._write_synced(rows, retired)
+            self.space.rewrites += 1
+        else:
+            self._write_unsynced(rows, retired)
+
+    def _release_files(self) -> None:
+        self._remove_obsolete_files()
+        if not self._uses_sync:
+            self._flush_obsolete_files(DEAD_BYTES_MAX)
+
+    def _remove_obsolete_files(self) -> None:
+        self._close_reader()  # It has no view, and may still see references to the files.
+        self._large.remove_obsolete()
 
     # Failure handling
 

@@ -8,6 +8,8 @@ LARGE_BYTES: Final = 128 * 1024
 """Values of at least this size are stored in separate files. Log entries that batch many small
 commands stay below it.
 """
+COMPRESSED_CACHE_BYTES: Final = 64 * MIB
+"""The size of the block cache with compression, where a hit saves decompressing a block."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,16 +31,21 @@ class LevelDBOptions:
     bloom_filter_bits: int = 0
     """Bloom filter bits per key in newly written tables, or 0 for no filter."""
     large_bytes: int = LARGE_BYTES
-    """The minimum size of a value that is stored in a separate file. See `large_values.py`."""
+    """The minimum size of a value that is stored in its own file. See `large_values/`."""
+    batch_value_bytes: int = 1024
+    """The minimum size of a value that is stored in a batch file."""
+    batch_file_bytes: int = LARGE_BYTES
+    """A batch gets a file if such values add up to this size. A file costs two more fsyncs."""
+    open_batch_files_max: int = 1000
 
 
-LOG_OPTIONS: Final = LevelDBOptions(cache_bytes=8 * MIB)
+LOG_OPTIONS: Final = LevelDBOptions(cache_bytes=8 * MIB, open_batch_files_max=8)
 """Options for the Raft log, which is written in key order, deleted soon, and read in ranges that
 are rarely read twice.
 """
 DATA_OPTIONS: Final = LevelDBOptions(
     write_buffer_bytes=32 * MIB,
-    cache_bytes=64 * MIB,
+    cache_bytes=8 * MIB,
     block_bytes=2048,
     file_bytes=2 * MIB,
     open_files_max=1000,
@@ -46,6 +53,8 @@ DATA_OPTIONS: Final = LevelDBOptions(
 """Options for state machine data.
 
 - The write buffer rarely fills between two flushes.
+- The block cache is small. LevelDB maps the first 1,000 tables into memory and does not cache their
+  uncompressed blocks. For further tables, the cache would mostly duplicate the page cache.
 - Blocks are small because an uncached read checks a whole block on each level. With 2 million
   keys, a lookup takes a fifth less time than with 4 KiB blocks.
 - Bloom filters are off by default, because the iterator used for point reads ignores them. If they

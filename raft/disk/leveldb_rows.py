@@ -4,7 +4,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from raft.disk.large_values import INDEX_PREFIX, LargeValues, ValueDamaged
+from raft.disk.large_values.references import (
+    BATCH_INDEX_PREFIX,
+    INDEX_PREFIX,
+    REFERENCE_PREFIX,
+    ValueDamaged,
+    references_prefix,
+)
+from raft.disk.large_values.store import LargeValues
 from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text
 from raft.disk.range_heads import RangeHead
@@ -84,7 +91,7 @@ def index_rows(db: "DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
     """
     raw = db.raw_iterator(verify_checksums=True)
     try:
-        yield from rows_from(raw, INDEX_PREFIX, KEYSPACE_END)
+        yield from rows_from(raw, BATCH_INDEX_PREFIX, KEYSPACE_END)
     except binding().CorruptionError as damage:
         raise DataUnusable(
             f"{path}: the index of large values is damaged: {error_text(damage)}. No file was "
@@ -94,8 +101,40 @@ def index_rows(db: "DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
         raw.close()
 
 
+def find_references(db: "DB", number: int, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Return the rows of `keys` that refer to a file.
+
+    An iterator is slow among tombstones, and `DB.get` triggers compactions (see `leveldb.py`). The
+    iterator is therefore used from the second key on, and only until a key is missing.
+    """
+    prefix = references_prefix(number)
+    found: dict[bytes, bytes] = {}
+    has_missed = False
+    raw = db.raw_iterator(verify_checksums=True, fill_cache=False)
+    try:
+        for position, key in enumerate(keys):
+            if position == 0 or has_missed:
+                value = db.get(key, None, verify_checksums=True, fill_cache=False)
+            else:
+                raw.seek(key)
+                value = raw.value() if raw.valid() and raw.key() == key else None
+            if value is None:
+                has_missed = True
+            elif value.startswith(prefix):
+                found[key] = value
+    finally:
+        raw.close()
+    return found
+
+
 def read_head(
-    raw: "RawIterator", lo: bytes, hi: bytes, rows_max: int, bytes_max: int, skip: int
+    raw: "RawIterator",
+    lo: bytes,
+    hi: bytes,
+    rows_max: int,
+    bytes_max: int,
+    skip: int,
+    large: LargeValues,
 ) -> RangeHead:
     """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
     rows: list[tuple[bytes, bytes]] = []
@@ -105,6 +144,8 @@ def read_head(
         key, value = raw.item()
         if key >= hi:
             break
+        if value >= REFERENCE_PREFIX:
+            value = large.read(value)
         rows.append((key[skip:], value))
         size += len(value)
         if len(rows) >= rows_max or size >= bytes_max:

@@ -7,6 +7,7 @@ database's compaction thread, so neither the event loop nor the writer thread wa
 import asyncio
 import contextlib
 import shutil
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,9 @@ from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.disk import dead_space
 from raft.disk.dead_space import PIECE_BYTES, Row, SizedRange, Table
-from raft.disk.large_values import LargeValues
+from raft.disk.large_values.batch_index import BatchFile
+from raft.disk.large_values.rewriter import FileRewriter
+from raft.disk.large_values.store import LargeValues
 from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_options import MIB, LevelDBOptions
 from raft.disk.leveldb_reclaim import Reclaimer
@@ -67,12 +70,14 @@ class DatabaseParts(NamedTuple):
     large: LargeValues
     writer: Worker
     reclaimer: Reclaimer
+    rewriter: FileRewriter
     guarded: Callable[[Job], None]
     """Runs a job on a thread, and fails the database if the job fails."""
     buffered: Callable[[], int]
     """Returns the size of the writes that have not reached LevelDB yet."""
     submit_buffer: Callable[[], None]
     close_reader: Callable[[], None]
+    release_files: Callable[[], None]
     flush: Callable[[], Awaitable[None]]
 
 
@@ -99,6 +104,16 @@ class DatabaseSpace:
         """The size of the large-value files that the next flush deletes."""
         return self._parts.large.dead_bytes
 
+    @property
+    def dead_file_bytes(self) -> int:
+        """The estimated dead space in batch files."""
+        return self._parts.large.batch_files.dead_bytes
+
+    def spare_bytes(self) -> int:
+        """Return the free space that would be left after a flush. This blocks."""
+        buffered = 2 * self._parts.buffered()  # once in the WAL, once in a table
+        return self._free_bytes() - buffered - FLUSH_SPARE_BYTES
+
     async def check_free_space(self) -> None:
         """Check that `drain_buffer` and a flush fit on the disk. A failed write ends the process.
 
@@ -106,8 +121,14 @@ class DatabaseSpace:
             CompactionDeferred: The disk has too little free space.
         """
         self._check_directory()
-        needed = 2 * self._parts.buffered() + FLUSH_SPARE_BYTES  # once in the WAL, once in a table
-        _defer_if_missing(await self._run(self._parts.writer, partial(self._missing_bytes, needed)))
+        _defer_if_missing(-await self._run(self._parts.writer, self.spare_bytes))
+
+    def _check_snapshots(self) -> None:
+        if self._parts.reclaimer.snapshots:
+            raise CompactionDeferred(
+                "a backup, snapshot transfer or replica check still reads the old data; retry "
+                "when it has finished"
+            )
 
     def _check_directory(self) -> None:
         if not self._parts.reclaimer.can_create_files():
@@ -196,15 +217,11 @@ class DatabaseSpace:
         """
         parts, lo, hi = self._parts, piece.starts[0], piece.end
         self._check_directory()
-        if parts.reclaimer.snapshots:
-            raise CompactionDeferred(
-                "a backup, snapshot transfer or replica check still reads the old data; retry "
-                "when it has finished"
-            )
+        self._check_snapshots()
 
         def missing_bytes() -> int:
             needed = dead_space.bytes_to_compact(piece, self._tables()) + SPARE_BYTES
-            return self._missing_bytes(needed)
+            return needed - self._free_bytes()
 
         _defer_if_missing(await self._in_background(missing_bytes))
         await self._run(parts.writer, partial(self._rewrite, piece.starts))
@@ -218,13 +235,42 @@ class DatabaseSpace:
 
         return await self._in_background(compact)
 
-    def _missing_bytes(self, needed: int) -> int:
-        """Return how much free space is missing to flush the WAL and write `needed` more bytes."""
+    async def choose_files(self, *, everything: bool) -> deque[BatchFile]:
+        """Return all batch files, or those that are worth rewriting now, the deadest first."""
+        index = self._parts.large.batch_files
+        choose = partial(index.deadest, 0) if everything else index.settled
+        return deque(await self._run(self._parts.writer, choose))
+
+    async def rewrite_files(self, files: deque[BatchFile]) -> int:
+        """Take at least one file from `files`, drop its dead values, and return their size.
+
+        Call `flush` after the last file.
+
+        Raises:
+            CompactionDeferred: A snapshot is open, or the disk has too little free space.
+        """
+        parts, count = self._parts, len(files)
+        self._check_directory()
+        self._check_snapshots()
+        step = partial(parts.rewriter.step, files, keep_full_files=True)
+        freed = await self._run(parts.writer, step)
+        if len(files) == count and (parts.large.dead_bytes or parts.large.is_removing):
+            await self.check_free_space()
+            await self.flush()  # The files of earlier steps still occupy the disk.
+            freed = await self._run(parts.writer, step)
+        if len(files) == count:
+            _defer_if_missing(files[0].size)
+        parts.release_files()
+        return freed
+
+    def _free_bytes(self) -> int:
+        """Return the free space, minus what it takes to turn the WAL into a table."""
         path = self._parts.path
+        free = shutil.disk_usage(path).free
         for wal in file_checks.entries(path, ".log"):
             with contextlib.suppress(FileNotFoundError):
-                needed += wal.stat().st_size
-        return max(0, needed - shutil.disk_usage(path).free)
+                free -= wal.stat().st_size
+        return free
 
     def _rewrite(self, keys: Sequence[bytes]) -> None:
         """Write the current state of `keys` again, so that their tables get compacted.
@@ -301,7 +347,7 @@ class DatabaseSpace:
 
 
 def _defer_if_missing(missing_bytes: int) -> None:
-    if missing_bytes:
+    if missing_bytes > 0:
         raise CompactionDeferred(
             f"compaction needs {-(-missing_bytes // MIB)} MiB more free disk space for temporary "
             "files; free some space and retry"

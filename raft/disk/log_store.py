@@ -47,6 +47,7 @@ from raft.disk.records import (
     BOOT_KEY,
     DROPPED_RANGE,
     ENTRY,
+    FLAG_BATCH_FILES,
     HARD_STATE,
     IDENTITY_KEY,
     LARGE_ENTRY_BYTES,
@@ -255,6 +256,11 @@ class LogStore:
         if self._format_marker < MARKER_LARGE:
             with contextlib.suppress(StorageFailed):  # already reported through `on_failure`
                 self._disk.sync([self._set_format_marker(MARKER_LARGE)])
+
+    def mark_batch_files(self) -> "asyncio.Future[None]":
+        """Write the format marker for batch files. It is durable when the future resolves."""
+        self._flags |= FLAG_BATCH_FILES
+        return self._disk.sync([self._set_format_marker(self._format_marker)])
 
     def _set_format_marker(self, marker: int) -> Write:
         self._format_marker = marker

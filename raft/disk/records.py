@@ -72,7 +72,7 @@ as the format of the identity record, which an older version reads first, so tha
 helpful error.
 """
 MARKER_LARGE: Final = 3
-"""The format marker of a directory that stores large values in files (`large_values.py`)."""
+"""The format marker of a directory that stores large values in files (`large_values/`)."""
 MARKER_ACCESS: Final = 4
 """The format marker of a cluster with users, for which an older version would skip
 authentication.
@@ -81,6 +81,9 @@ FLAG_LEVEL_5: Final = 0x10
 """Added to the marker once a group here is at feature level 5, which 0.3.0 cannot read. It is a
 flag because a higher marker would also imply that the cluster has users.
 """
+FLAG_BATCH_FILES: Final = 0x20
+"""Added to the marker before the first batch file is written, which 0.7.0 cannot read."""
+_FLAGS: Final = FLAG_LEVEL_5 | FLAG_BATCH_FILES
 
 IDENTITY_KEY: Final = b"i"
 BOOT_KEY: Final = b"b"
@@ -248,12 +251,12 @@ def decode_identity(raw: bytes | None) -> NodeIdentity:
 
 def marker_of(raw: bytes) -> int:
     """Return the format marker of an identity record that was already validated."""
-    return raw[4] & ~FLAG_LEVEL_5
+    return raw[4] & ~_FLAGS
 
 
 def flags_of(raw: bytes) -> int:
     """Return the flags in the format marker of an identity record."""
-    return raw[4] & FLAG_LEVEL_5
+    return raw[4] & _FLAGS
 
 
 def encode_number(key: bytes, number: int) -> bytes:

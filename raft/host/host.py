@@ -94,7 +94,7 @@ retention limit, so that the pauses do not cause it to be aborted.
 LARGE_LOG_FACTOR: Final = 8
 """Factor by which a log of large entries may exceed the size limit.
 
-Large entries are stored in files that the data database shares (`raft/disk/large_values.py`), so
+Large entries are stored in files that the data database shares (`raft/disk/large_values/`), so
 they use extra space only if a key was overwritten. Without this allowance, a follower that is
 unavailable for a few seconds during a file upload would need a full snapshot.
 """

@@ -38,7 +38,7 @@ from typing import Final
 from labrpc.system.durability import sync_directory
 from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
-from raft.disk.large_values import RecentValueFiles
+from raft.disk.large_values.links import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_binding import binding
 from raft.disk.log_store import LogStore
@@ -49,7 +49,14 @@ from raft.disk.process import (
     release_lock,
 )
 from raft.disk.promise import find_promise
-from raft.disk.records import MARKER_LARGE, REJOIN_ADVICE, NodeIdentity
+from raft.disk.records import (
+    FLAG_BATCH_FILES,
+    IDENTITY_KEY,
+    MARKER_LARGE,
+    REJOIN_ADVICE,
+    NodeIdentity,
+    flags_of,
+)
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable
@@ -561,6 +568,30 @@ async def verify_all_rows(disk: LevelDB) -> None:
     log.info("data verified", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
 
 
+def _allow_batch_files_once_marked(
+    log_store: LogStore, log_disk: LevelDB, data_disk: LevelDB
+) -> None:
+    """Write the format marker at the first large batch, and use batch files once it is durable.
+
+    Until then, large batches are stored in LevelDB, so older versions can open the directory.
+    """
+
+    def allow(_: object = None) -> None:
+        is_marked = not log_disk.has_failed
+        for disk in (log_disk, data_disk):
+            disk.large_values.allows_batch_files = is_marked
+
+    def mark() -> None:
+        log_disk.on_large_batch = data_disk.on_large_batch = None
+        if not log_disk.has_failed:
+            log_store.mark_batch_files().add_done_callback(allow)
+
+    if flags_of(log_disk.get(IDENTITY_KEY) or b"") & FLAG_BATCH_FILES:
+        allow()
+    else:
+        log_disk.on_large_batch = data_disk.on_large_batch = mark
+
+
 async def open_databases(
     directory: Path,
     expected: NodeIdentity,
@@ -614,6 +645,7 @@ async def open_databases(
         if data_disk.has_large_values:
             await log_store.raise_format_marker(MARKER_LARGE)
         data_disk.on_large_value = log_store.mark_large_values
+        _allow_batch_files_once_marked(log_store, log_disk, data_disk)
         await verify_all_rows(data_disk)
         await check_levels(log_store, data_disk)
         with location_check.as_data_unusable(directory):

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from raft.disk.large_values.references import BATCH_SUFFIX, DIRECTORY
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.limits import MIB
 
@@ -61,4 +62,9 @@ class ReopenReserve:
         """Return the bytes needed to flush the WALs, compact once and finish pending writes."""
         sizes = {file: file.stat().st_size for file in self._directory.glob("*/*")}
         logs = sum(size for file, size in sizes.items() if file.suffix == ".log")
-        return logs + min(sum(sizes.values()), COMPACTION_BYTES_MAX) + PENDING_BYTES
+        stored = sum(sizes.values())
+        for file in self._directory.glob(f"*/{DIRECTORY}/*{BATCH_SUFFIX}"):
+            if stored >= COMPACTION_BYTES_MAX:
+                break
+            stored += file.stat().st_size  # Freeing a part of such a file means copying the rest.
+        return logs + min(stored, COMPACTION_BYTES_MAX) + PENDING_BYTES

@@ -6,7 +6,6 @@ from pathlib import Path
 from time import thread_time
 from typing import Final
 
-from raft.disk import large_values
 from raft.disk.integrity.damage import (
     MISSING,
     REPLACE_NODE_ADVICE,
@@ -18,6 +17,7 @@ from raft.disk.integrity.damage import (
 from raft.disk.integrity.database import DatabaseFiles, check_file_creation
 from raft.disk.integrity.locks import LockFile
 from raft.disk.integrity.wal import WalContents
+from raft.disk.large_values import references
 from raft.disk.leveldb import LevelDB
 from raft.disk.process import error_text, open_files_hint
 from raft.disk.slot import FileSlot
@@ -42,7 +42,7 @@ class StorageInspector:
         self.log = DatabaseFiles(log_disk, data_disk)
         self.databases = self.log, DatabaseFiles(data_disk, log_disk)
         self._value_directories = [
-            (disk, disk.path / large_values.DIRECTORY) for disk in (log_disk, data_disk)
+            (disk, disk.path / references.DIRECTORY) for disk in (log_disk, data_disk)
         ]
         self.cpu_seconds = 0.0
         """The cost of the last inspection."""

@@ -672,7 +672,7 @@ def _compaction_metrics(compactor: Compactor | None) -> Iterator[Family]:
         "shardkv_compaction_seconds", "Time spent in those compactions.", labels=("database",)
     )
     for name, database in compactor.databases.items() if compactor is not None else ():
-        dead.add_metric((name,), database.dead_bytes)
+        dead.add_metric((name,), database.dead_bytes + database.space.dead_file_bytes)
         deferred.add_metric((name,), int(bool(database.deferred)))
         runs.add_metric((name,), database.compactions)
         freed.add_metric((name,), database.freed_bytes)

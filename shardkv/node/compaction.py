@@ -21,6 +21,7 @@ from typing import Final, Protocol
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.disk.dead_space import SizedRange
+from raft.disk.large_values.batch_index import BatchFile
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
@@ -51,6 +52,9 @@ class Space(Protocol):
     @property
     def obsolete_bytes(self) -> int: ...
 
+    @property
+    def dead_file_bytes(self) -> int: ...
+
     async def check_free_space(self) -> None: ...
 
     async def drain_buffer(self) -> None: ...
@@ -64,6 +68,10 @@ class Space(Protocol):
     async def find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]: ...
 
     async def compact(self, piece: SizedRange) -> int: ...
+
+    async def choose_files(self, *, everything: bool) -> deque[BatchFile]: ...
+
+    async def rewrite_files(self, files: deque[BatchFile]) -> int: ...
 
 
 @dataclass(slots=True)
@@ -222,6 +230,9 @@ class Compactor:
             space, policy = database.space, database.policy
             await space.drain_buffer()
             policy.observe(space.written)
+            deferred = ""
+            if space.dead_file_bytes and not self._should_postpone():
+                deferred = await self._rewrite_files(name, requested=False)
             if policy.should_flush(self._clock(), space.obsolete_bytes):
                 await space.flush()
                 policy.record_flush(self._clock())
@@ -229,7 +240,7 @@ class Compactor:
                 survey = await self._survey(database)
                 if pieces := policy.choose_pieces(self._clock(), *survey):
                     await self._compact(name, pieces, requested=False)
-                else:
+                elif not deferred:
                     database.deferred = ""
 
     async def _serve_requests(self) -> None:
@@ -254,6 +265,8 @@ class Compactor:
         for name, database in self.databases.items():
             if await self._can_flush(name):
                 await database.space.drain_buffer()
+                deferred = await self._rewrite_files(name, requested=True)
+                incomplete = incomplete or deferred
                 await database.space.flush()
                 await self._compact(name, (await self._survey(database)).pieces, requested=True)
             incomplete = incomplete or database.deferred
@@ -285,6 +298,41 @@ class Compactor:
         survey = await database.space.estimate()
         database.dead_bytes = sum(piece.dead for piece in survey.pieces)
         return survey
+
+    async def _rewrite_files(self, name: str, *, requested: bool) -> str:
+        """Rewrite batch files in steps, and return why that stopped early, or "" if it did not.
+
+        Like `_compact`, an automatic rewrite rests after each step and gives way to a request.
+        """
+        database = self.databases[name]
+        files = await database.space.choose_files(everything=requested)
+        freed, seconds, deferred = 0, 0.0, ""
+        while files and (requested or not self._requested.is_set()):
+            started = self._clock()
+            try:
+                freed += await database.space.rewrite_files(files)
+            except CompactionDeferred as reason:
+                deferred = str(reason)
+                self._set_deferred(name, deferred)
+                break
+            took = self._clock() - started
+            seconds += took
+            if not requested:
+                await self._sleep(took)
+        if freed and await self._can_flush(name):
+            await database.space.flush()
+            database.policy.record_flush(self._clock())
+            self._record(name, freed, seconds, logging.INFO)
+        return deferred
+
+    def _record(self, name: str, freed: int, seconds: float, level: int) -> None:
+        """Count and log a compaction."""
+        database = self.databases[name]
+        database.compactions += 1
+        database.freed_bytes += freed
+        database.seconds += seconds
+        details = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
+        log.log(level, "compacted", extra=details)
 
     async def _compact(
         self, name: str, pieces: Sequence[SizedRange], *, requested: bool, surveyed: bool = True
@@ -325,11 +373,7 @@ class Compactor:
             database.policy.record_flush(self._clock())
             if surveyed and not requested:
                 database.policy.record_compaction(self._clock(), seconds, expected, freed)
-            database.compactions += 1
-            database.freed_bytes += freed
-            database.seconds += seconds
-            details = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
-            log.log(logging.INFO if surveyed else logging.DEBUG, "compacted", extra=details)
+            self._record(name, freed, seconds, logging.INFO if surveyed else logging.DEBUG)
 
 
 async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:

@@ -9,7 +9,8 @@ deliberately, delete its files first.)
 `store-3-large` was written by 5e3ae49, which stored large values in tables; `store-4` stores them
 in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
-`store-8` is at level 7, and its range deletes have format 7.
+`store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
+databases.
 """
 
 import asyncio
@@ -18,10 +19,8 @@ import json
 import os
 import tarfile
 import tempfile
-from functools import partial
 from pathlib import Path
 
-import raft.host.host
 from shardkv.client.clerk import Clerk
 from shardkv.node.embedded import open_store
 from shardkv.transactions import Add, Version
@@ -30,7 +29,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 8
+NUMBER = 9
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 
@@ -74,22 +73,20 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
     ranged = [f"{name}/range/{number}" for number in range(10)]
     await clerk.put_many(dict.fromkeys(ranged, "in a range"))
     await clerk.delete_range(ranged[2], ranged[8])
-    for text in (counter, both, gone, ends, *ranged):
+    documents = [f"{name}/document/{number}" for number in range(100)]
+    for keys in (documents, documents, documents[10:]):  # The first batch only sets the marker.
+        await asyncio.gather(*(clerk.put(key, key * 200) for key in keys))
+        await asyncio.sleep(0.2)
+    for text in (counter, both, gone, ends, *ranged, *documents):
         await note(text.encode())
     return held
 
 
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
     """Create a store with half its data in tables behind a compacted log, and half in the log."""
-    usual, often = raft.host.host.CompactionConfig, raft.host.host.HOUSEKEEPING_SECONDS
-    eager = partial(usual, log_entries_max=1, keep_entries=2)
-    vars(raft.host.host).update(CompactionConfig=eager, HOUSEKEEPING_SECONDS=0.05)
-    try:
-        async with open_store(directory, shards=SHARDS) as clerk:
-            held = await fill(clerk, "cut")
-            await asyncio.sleep(1.0)
-    finally:
-        vars(raft.host.host).update(CompactionConfig=usual, HOUSEKEEPING_SECONDS=often)
+    async with open_store(directory, shards=SHARDS) as clerk:
+        held = await fill(clerk, "cut")
+        await clerk.compact()
     async with open_store(directory) as clerk:
         held |= await fill(clerk, "logged")
     return held

@@ -27,7 +27,8 @@ from raft.core.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raft.disk import large_values, promise, records
+from raft.disk import promise, records
+from raft.disk.large_values import batch_format, references
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
 from raft.host.rsm import decode_entry, encode_entry
@@ -578,12 +579,14 @@ def _on_disk() -> dict[str, Sample]:
     state = HardState(Term(5), R1)
     record = records.ReplicaRecord(G1, UUID, R1, 99)
     identity = records.NodeIdentity(CLUSTER, NodeId("n1"))
+    batch = {b"second": b"two", b"first": b"one"}
+    pieces, _, catalog = batch_format.encode_file(references.BATCH_FLAG + 7, batch)
     link = records.extend_chain(CHAIN, ENTRY)
     start, tail = records.LogStart(META, CHAIN), records.LogTail(LAST, CHAIN)
     key = records.group_key(records.REPLICA, G1)
     vow = promise.ReplicaPromise(G1, R1, state)
     whole = promise.Promise(8, identity, 42, (vow,))
-    reference = large_values.Reference(7, 64, 1 << 20, 0xCAFE, b"head")
+    reference = references.Reference(7, 64, 1 << 20, 0xCAFE, b"head")
     shard = rows.ShardRecord(
         Phase.ARRIVING, ConfigNumber(3), ConfigNumber(2), 4, GroupId(2), 12, b"cursor", 0
     )  # type: ignore[arg-type]
@@ -601,7 +604,7 @@ def _on_disk() -> dict[str, Sample]:
             records.decode_identity, identity
         ),
         "disk: reference to the file of a large value": (
-            reference.encode(), large_values.decode_reference, reference
+            reference.encode(), references.decode_reference, reference
         ),
         "disk: write number": (
             records.encode_number(records.WRITE_NUMBER_KEY, 42),
@@ -725,6 +728,17 @@ def _on_disk() -> dict[str, Sample]:
             records.encode_identity(identity, records.MARKER_BASE | records.FLAG_LEVEL_5),
             lambda raw: (records.decode_identity(raw), records.marker_of(raw)),
             (identity, records.MARKER_BASE),
+        ),
+        "disk: identity, and the flag of batch files": (
+            records.encode_identity(identity, records.MARKER_BASE | records.FLAG_BATCH_FILES),
+            lambda raw: (records.decode_identity(raw), records.marker_of(raw)),
+            (identity, records.MARKER_BASE),
+        ),
+        "disk: a batch file": (
+            b"".join(pieces), lambda raw: batch_format.is_intact(raw, catalog), True
+        ),
+        "disk: the index row of a batch file": (
+            catalog.encode(), references.decode_reference, catalog
         ),
         "wire: answer to keep": (hinted_handoff.encode_hinted_reply(TOLD),
             hinted_handoff.decode_hinted_reply,

@@ -79,13 +79,13 @@ _ROWS = (
     (
         "N12", "a large-value file is deleted before the delete of its row is durable",
         LARGE_VALUES + "overwritten_value_file_is_kept_until_flush",
-        Edit("raft.disk.large_values", "self._dead.append(number)",
+        Edit("raft.disk.large_values.store", "self._dead.append(number)",
              "self._queue_removal([number])"),
     ),
     (
         "N13", "startup treats referenced large-value files as orphans",
         LARGE_VALUES + "unreadable_index_does_not_delete_value_files",
-        Edit("raft.disk.large_values", "sorted(found - needed)", "sorted(found)"),
+        Edit("raft.disk.large_values.store", "sorted(found - needed)", "sorted(found)"),
     ),
     (
         "N14", "the WAL stays truncated although a torn write did not explain its corruption",

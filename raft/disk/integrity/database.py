@@ -8,7 +8,6 @@ from typing import Final
 from labrpc.system.durability import sync_directory
 from labrpc.system.files import inode_usage
 from raft import file_checks
-from raft.disk import large_values
 from raft.disk.integrity.damage import (
     MISSING,
     REPLACED,
@@ -22,6 +21,7 @@ from raft.disk.integrity.locks import LockFile
 from raft.disk.integrity.manifest import Manifest
 from raft.disk.integrity.tables import Tables, table_name
 from raft.disk.integrity.value_files import ValueFiles
+from raft.disk.large_values import references
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_files import LOCK_FILE, SET_ASIDE, lock_directory
 from raft.disk.process import error_text, open_files_hint, release_lock
@@ -84,7 +84,7 @@ class DatabaseFiles:
         self._is_incomplete = any(damage.blocks_writes for damage in tables)
         yield from tables
         yield from self.manifest.inspect(thorough or is_suspected)
-        denied = check_access(self.path / large_values.DIRECTORY, DIRECTORY_ACCESS)
+        denied = check_access(self.path / references.DIRECTORY, DIRECTORY_ACCESS)
         yield from denied or self.values.inspect(thorough)
         if thorough:
             yield from check_access(self.path / "LOCK", os.R_OK | os.W_OK)  # LevelDB's own lock

@@ -1,7 +1,7 @@
 """Guards a database's large-value files.
 
-Such a file never changes, so it is read only if its status has changed. It is not held open, and
-can be restored only while the other database has a hard link to it.
+Such a file never changes, so it is read only if its status has changed. A value's own file can be
+restored only while the other database has a hard link to it, and a batch file while it is open.
 """
 
 import os
@@ -16,10 +16,13 @@ from raft.disk.integrity.damage import (
     Damage,
     check_access,
     is_untouched,
+    restore,
     set_aside,
     stat_or_none,
 )
-from raft.disk.large_values import ValueDamaged, read_content
+from raft.disk.large_values import batch_format
+from raft.disk.large_values.batch_index import BatchFile
+from raft.disk.large_values.references import ValueDamaged, read_content
 from raft.disk.leveldb import LevelDB
 from raft.file_checks import Fingerprint, fingerprint
 
@@ -42,20 +45,30 @@ class ValueFiles:
         needed = self._large.needed.copy()
         self._verdicts = {n: verdict for n, verdict in self._verdicts.items() if n in needed}
         suspects: list[tuple[int, os.stat_result | None]] = []
-        for number in needed.keys() if thorough else needed.keys() - self._large.files_on_disk():
-            if is_untouched(self._large.file_name(number), needed[number]):
+        batch_files = self._large.batch_files.files.copy()
+        unreadable = needed.keys() & {
+            file.number for file in batch_files.values() if file.is_damaged
+        }
+        numbers = needed.keys() if thorough else needed.keys() - self._large.files_on_disk()
+        for number in numbers | unreadable:
+            if number not in unreadable and is_untouched(
+                self._large.file_name(number), needed[number]
+            ):
                 continue
             path = self._large.file_path(number)
             status = stat_or_none(path)
             if denied := check_access(path):
                 yield from denied
-            elif status is None or fingerprint(status) != needed[number]:
+            elif status is None or fingerprint(status) != needed[number] or number in unreadable:
                 suspects.append((number, status))
         if not suspects:
             return
         keys = {number: key for key, (number, _) in self._large.files_by_key.copy().items()}
         links = {seen: number for number, seen in self._other.needed.copy().items()}
         for number, status in suspects:
+            if number in batch_files:
+                yield from self._inspect_batch_file(batch_files[number], status)
+                continue
             key, path = keys.get(number), self._large.file_path(number)
             if status is not None and key is not None and self._is_intact(number, key, status):
                 continue
@@ -69,6 +82,37 @@ class ValueFiles:
                     repair = partial(_link, source, path, needed[number])
                 cause = MISSING if status is None else MODIFIED
                 yield Damage(path, cause, repair, needs_flush=key is None)
+
+    def _inspect_batch_file(self, file: BatchFile, status: os.stat_result | None) -> list[Damage]:
+        number, path = file.number, self._large.file_path(file.number)
+        if status is not None:
+            seen, is_intact = self._verdicts.get(number, (None, False))
+            if seen != fingerprint(status) or (is_intact and file.is_damaged):
+                try:
+                    is_intact = batch_format.is_intact(path.read_bytes(), file.catalog)
+                except FileNotFoundError:
+                    return self._inspect_batch_file(file, None)
+                self._verdicts[number] = fingerprint(status), is_intact
+                if is_intact:  # The descriptor may belong to a damaged file that was replaced.
+                    self._large.open_files.forget(number)
+            if is_intact:
+                file.is_damaged = False
+                return []
+        if number not in self._large.needed:
+            return []
+        cause = MISSING if status is None else MODIFIED
+        return [Damage(path, cause, partial(self._restore_batch_file, file))]
+
+    def _restore_batch_file(self, file: BatchFile) -> None:
+        opened = self._large.open_files.get(file.number)
+        size = file.catalog.begin + file.catalog.length
+        content = b"" if opened is None else os.pread(opened.descriptor, size, 0)
+        if not batch_format.is_intact(content, file.catalog):
+            raise OSError("no intact copy of it is open")
+        path = self._large.file_path(file.number)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        restore(path, content)
+        sync_directory(path.parent.parent)
 
     def _is_intact(self, number: int, key: bytes, status: os.stat_result) -> bool:
         seen, is_intact = self._verdicts.get(number, (None, False))

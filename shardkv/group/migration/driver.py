@@ -115,7 +115,7 @@ def _can_extend_batch(batch: _Batch, chunks_max: int) -> bool:
 
     A chunk with a single row ends its batch. That row can be a large value, which makes the chunk
     exceed `CHUNK_BYTES_MAX`. A series of such values gets one log entry each, which lets a node
-    write each of them only once (`raft/disk/large_values.py`).
+    write each of them only once (`raft/disk/large_values/`).
     """
     rows = [len(reply.chunk.rows) for reply in batch if reply.chunk is not None]
     return len(rows) < chunks_max and sum(rows) < BATCH_ROWS and rows[-1] > 1

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from raft.disk import large_values, leveldb
-from raft.disk.large_values import (
+from raft.disk import leveldb
+from raft.disk.large_values.links import HEAD_BYTES, RecentValueFiles, describe_file
+from raft.disk.large_values.references import (
     DIRECTORY,
-    HEAD_BYTES,
     INDEX_PREFIX,
-    OPEN_MAX,
     REFERENCE_PREFIX,
-    RecentValueFiles,
+    decode_reference,
 )
+from raft.disk.large_values.store import OPEN_MAX
 from raft.disk.leveldb import LevelDB, LevelDBOptions
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.records import (
@@ -142,7 +142,7 @@ class Watched:
         return WatchedBatch(self, self._db.write_batch(**more))
 
     def check(self, reference: bytes) -> None:
-        number = large_values.decode_reference(reference).file
+        number = decode_reference(reference).file
         file = self._path / DIRECTORY / f"{number:016x}"
         assert self._synced[file.stat().st_ino] == file.stat().st_size
         names = self._synced[(self._path / DIRECTORY).stat().st_ino]
@@ -538,7 +538,7 @@ def test_link_lookup_is_cheap_for_values_with_same_suffix(
         for number in range(count):
             one, file = b"%06d" % number, tmp_path / f"{number}"
             file.write_bytes(value(begin and one, middle and one))
-            lately.add(large_values._describe_file(file, file.read_bytes()))
+            lately.add(describe_file(file, file.read_bytes()))
         return lately
 
     monkeypatch.setattr(os, "pread", pread)

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from raft.disk.large_values import DIRECTORY, REFERENCE_PREFIX, RecentValueFiles
+from raft.disk.large_values.links import RecentValueFiles
+from raft.disk.large_values.references import DIRECTORY, REFERENCE_PREFIX
 from raft.disk.leveldb import LevelDB, LevelDBOptions
 from tests.support.platforms import needs_linux
 from tests.support.seeds import some

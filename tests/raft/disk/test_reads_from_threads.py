@@ -68,18 +68,26 @@ def test_a_row_stays_visible_on_its_way_from_the_buffer_to_a_table(tmp_path: Pat
     assert asyncio.run(main()) == {b"value"}
 
 
-def test_a_value_in_a_file_is_left_to_the_event_loop(tmp_path: Path) -> None:
-    """The file may be deleted at any moment, unless the loop's thread reads it."""
+@pytest.mark.parametrize("size", [LARGE_BYTES // 2, LARGE_BYTES], ids=["batch file", "own file"])
+def test_a_value_in_a_file_is_read_unless_the_file_is_gone(tmp_path: Path, size: int) -> None:
+    """A file may be deleted at any moment during such a read, so that must not count as damage."""
 
-    async def main() -> object:
+    async def main() -> None:
         db = LevelDB.create(tmp_path)
-        db.write([(b"kept", bytes(LARGE_BYTES))])
+        db.large_values.allows_batch_files = True
+        db.write([(b"kept", bytes(size)), (b"other", bytes(size))])
         await db.flush()
-        found = read_kept(db)
+        assert read_kept(db) == bytes(size)
+        for number in db.large_values.needed:
+            db.large_values.open_files.forget(number)
+        assert read_kept(db) == bytes(size)
+        for number in db.large_values.needed:
+            db.large_values.file_path(number).unlink()
+        assert read_kept(db) == "unavailable"
+        assert not db.has_failed
         await db.close()
-        return found
 
-    assert asyncio.run(main()) == "unavailable"
+    asyncio.run(main())
 
 
 def test_close_waits_for_a_thread_that_is_inside_leveldb(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Tests for the compaction schedule, in virtual time and on a model of a database's space."""
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
@@ -35,6 +36,8 @@ class ModelSpace:
         self.flushes = self.surveys = self.trims = 0
         self.compacted: list[int] = []
         self.survey_seconds = 0.0
+        self.dead_file_bytes = 0
+        """Each batch file has one dead MiB, and takes a second to rewrite."""
         self.overestimates = self.is_full = self.is_moving = False
         self.error: Exception | None = None
         self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
@@ -67,6 +70,17 @@ class ModelSpace:
     async def flush(self) -> None:
         self.flushes += 1
         self.obsolete_bytes = 0
+
+    async def choose_files(self, *, everything: bool) -> deque[int]:
+        return deque([MIB] * (self.dead_file_bytes // MIB))
+
+    async def rewrite_files(self, files: deque[int]) -> int:
+        if self.error is not None:
+            raise self.error
+        await asyncio.sleep(1)
+        self.dead_file_bytes -= MIB
+        self.obsolete_bytes += MIB
+        return files.popleft()
 
     async def estimate(self) -> SpaceEstimate:
         self.surveys += 1
@@ -335,3 +349,32 @@ async def test_slow_scans_write_nothing_to_a_full_disk_or_during_a_move(
     space.is_moving = False
     await space.scan_slowly(3, MINUTE, dead=MIB // 10)
     assert 3 in space.compacted
+
+
+@scenario
+async def test_batch_files_are_rewritten_half_the_time(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.dead_file_bytes = 20 * MIB
+    await asyncio.sleep(CHECK_SECONDS + 20)
+    assert space.dead_file_bytes == 10 * MIB
+
+    await asyncio.sleep(21)
+    assert space.dead_file_bytes == space.obsolete_bytes == 0
+    assert compactor.databases["data"].freed_bytes == 20 * MIB
+
+
+@scenario
+async def test_deferred_rewrite_is_reported_and_retried(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.sizes, space.dead = [], []
+    space.dead_file_bytes, space.error = MIB, CompactionDeferred("a backup is running")
+    assert (await compactor.compact()).incomplete == "a backup is running"
+    await asyncio.sleep(MINUTE)
+    assert compactor.databases["data"].deferred == "a backup is running"
+
+    space.error = None
+    await asyncio.sleep(MINUTE)
+    assert space.dead_file_bytes == 0
+    assert compactor.databases["data"].deferred == ""

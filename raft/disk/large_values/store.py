@@ -1,38 +1,15 @@
-"""Key/value separation: each large value is stored in its own file.
-
-LevelDB writes a value to its WAL, then to a table, and again at every compaction of that table.
-With two databases, a node's write amplification is 6 to 7. A value of 128 KiB or more is therefore
-written to `large/NUMBER` in the database's directory, and LevelDB stores a short *reference*
-instead. This is transparent to readers.
-
-Values reach the data database through the Raft log. The data database hard-links the file that the
-log database wrote (`ValueFile`) instead of writing the bytes again. The file system counts the
-links, so each database can delete its own link independently.
-
-**Invariant: every reference that can be read points to a complete file.**
-
-- A file and its directory entry are synced before the reference is written to LevelDB (`sync`),
-  because LevelDB may persist a row at any time.
-- A file is deleted only when no crash can restore its row, that is, once the delete is synced or
-  flushed (`mark_durable`). Deletion also waits for readers that may have seen the row. A *view* is
-  open from the moment a reader takes its snapshot of LevelDB until it has read the last value.
-- A crash can leave unreferenced files. Each reference is written in the same batch as an *index
-  row* that records the file and the key. At startup, the database uses the index to delete unneeded
-  files and to detect missing ones.
-
-Every read verifies a checksum of the content, which gives the same protection as LevelDB's block
-checksums.
-"""
+"""Writes, reads and deletes the files of one database. The package states the invariant."""
 
 import asyncio
 import contextlib
+import logging
 import os
-import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 from struct import Struct
+from sys import maxsize
 from threading import Thread
 from typing import Final, NamedTuple, NoReturn
 from zlib import crc32
@@ -40,129 +17,65 @@ from zlib import crc32
 from labrpc.system.durability import sync_directory, sync_file
 from labrpc.system.threads import StorageThread
 from raft import file_checks
+from raft.disk.large_values.batch_format import Catalog, encode_file, read_catalog
+from raft.disk.large_values.batch_index import BatchFile, BatchIndex, draw_samples
+from raft.disk.large_values.links import HEAD_BYTES, RecentValueFiles, ValueFile, describe_file
+from raft.disk.large_values.open_files import OpenFile, OpenFiles
+from raft.disk.large_values.references import (
+    BATCH_FLAG,
+    BATCH_INDEX_PREFIX,
+    DIRECTORY,
+    HEAD_AT,
+    INDEX_PREFIX,
+    LOCATION,
+    LOCATION_AT,
+    REFERENCE_PREFIX,
+    Reference,
+    ValueDamaged,
+    decode_reference,
+    name_of,
+    number_of,
+    read_range,
+)
+from raft.disk.leveldb_options import MIB, LevelDBOptions
+from raft.disk.process import open_files_hint
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import DataUnusable
 
-DIRECTORY: Final = "large"
-REFERENCE_PREFIX: Final = b"\xf1shardkv large\xff\x01"
-"""The prefix of a reference. A value with this prefix is stored in a file even if it is short."""
-INDEX_PREFIX: Final = b"\xff" * 33
-"""The key prefix of index rows. It sorts after every key that callers use."""
+log = logging.getLogger("raft.disk.leveldb")
+
 DEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """Flush once obsolete files, which can be deleted only after a flush, reach this size."""
+UNFLUSHED_BYTES_MAX: Final = 128 * MIB
+"""Flush once this much was written to batch files. References hardly fill the memtable, so a
+restart would otherwise have to replay gigabytes of the log.
+"""
 DEAD_SECONDS: Final = 600.0
 """Flush after this long if fewer bytes are waiting. Each flush adds about 250 bytes to LevelDB's
 MANIFEST, which is rewritten only at startup. At this interval that is 13 MB per year.
 """
 OPEN_MAX: Final = 16
 """Maximum number of files written before they are synced, which limits open file descriptors."""
-HEAD_BYTES: Final = 64
-"""Number of leading bytes of a value that may differ from the log's file. They are stored in the
-reference.
-"""
-END_BYTES: Final = 256
-"""Maximum distance between the end of a linked value and the end of its file."""
-PROBE_BYTES: Final = 32
-LINK_FRACTION_MIN: Final = 4 / 5
-"""Minimum fraction of a file that a value must occupy to be linked, because a link retains the
-whole file. A batch or a shard transfer chunk puts many values into one file.
-"""
-COMPARISONS_MAX: Final = 4
-"""Maximum number of files compared in full when several start and end like the value."""
 SIZE_PREFIX_BYTES: Final = 28
 """Length of the key prefix by which sizes are tracked. In the data database, it identifies one
 generation of a shard.
 """
 
-_LOCATION: Final = Struct(">QQQI")  # file number, offset, length, CRC-32
 _NUMBER: Final = Struct(">Q")
-_NAME: Final = re.compile("[0-9a-f]{16}")
-_HEAD_AT: Final = len(REFERENCE_PREFIX) + _LOCATION.size
+_CREATE: Final = os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+_unpack_location: Final = LOCATION.unpack_from
 
 Put = Callable[[bytes, bytes], object]
 Delete = Callable[[bytes], object]
+FindReferences = Callable[[int, Sequence[bytes]], dict[bytes, bytes]]
+"""Given a file number and sorted keys, returns the stored rows that refer to that file."""
 
 
-class Reference(NamedTuple):
-    """What LevelDB stores instead of a large value. The value is `head` plus the file's content."""
+class RetiredFile(NamedTuple):
+    """A batch file whose live values are being written again."""
 
-    file: int
-    """The file number."""
-    begin: int
-    """The offset of the content in the file."""
-    length: int
-    """The length of the content."""
-    checksum: int
-    """The CRC-32 of the content."""
-    head: bytes = b""
-
-    def encode(self) -> bytes:
-        return REFERENCE_PREFIX + _LOCATION.pack(*self[:4]) + self.head
-
-
-def decode_reference(raw: bytes) -> Reference:
-    number, begin, length, checksum = _LOCATION.unpack_from(raw, len(REFERENCE_PREFIX))
-    return Reference(number, begin, length, checksum, raw[_HEAD_AT:])
-
-
-class ValueDamaged(Exception):
-    """A value's file is missing or corrupt."""
-
-
-def read_content(file: Path, reference: Reference) -> bytes:
-    """Return the part of a file that a reference points to, or raise `ValueDamaged`."""
-    _, begin, length, checksum, _ = reference
-    try:
-        content = _read(file, begin, length)
-    except OSError as error:
-        raise ValueDamaged(f"{file}: {error.strerror}") from error
-    if len(content) != length or crc32(content) != checksum:
-        raise ValueDamaged(f"{file}: wrong length or checksum")
-    return content
-
-
-class ValueFile(NamedTuple):
-    """A file written by the log database."""
-
-    file: Path
-    size: int
-    end: bytes
-    """The file's last bytes."""
-
-
-class RecentValueFiles:
-    """The files that the log database wrote recently, which the data database may link."""
-
-    def __init__(self) -> None:
-        self._files: deque[ValueFile] = deque(maxlen=1024)  # two threads use it, atomically
-
-    def add(self, written: ValueFile) -> None:
-        """Record a file that has been synced."""
-        self._files.append(written)
-
-    def link(self, value: bytes, to: Path) -> int | None:
-        """Hard-link `to` to a file that contains `value` without its first `HEAD_BYTES`.
-
-        Returns:
-            The offset of those bytes in the file, or None if no file matches or linking fails.
-        """
-        length, compared = len(value) - HEAD_BYTES, 0
-        first, last = value[HEAD_BYTES : HEAD_BYTES + PROBE_BYTES], value[-PROBE_BYTES:]
-        for file, size, end in reversed(tuple(self._files)):
-            at = end.rfind(last)
-            begin = size - len(end) + at + PROBE_BYTES - length
-            if at < 0 or begin < 0 or length < size * LINK_FRACTION_MIN:
-                continue
-            with contextlib.suppress(OSError):  # the file was deleted
-                if _read(file, begin, len(first)) != first:
-                    continue
-                compared += 1
-                found = _read(file, begin, length)
-                if len(found) == length and value.endswith(found):
-                    return begin if _try_link(file, to) else None
-            if compared == COMPARISONS_MAX:
-                break
-        return None
+    file: BatchFile
+    catalog: Catalog
 
 
 class LargeValues:
@@ -173,28 +86,48 @@ class LargeValues:
         index: All index rows.
         source: Files that this database may link.
         sink: Records the files that this database writes.
-        threshold: The minimum size of a value that is stored in a file.
+
+    Raises:
+        DataUnusable: A file is missing, or the catalog of a batch file is damaged.
     """
 
     def __init__(
         self,
         path: Path,
         index: Iterator[tuple[bytes, bytes]],
+        find_references: FindReferences,
+        options: LevelDBOptions,
         *,
         source: RecentValueFiles | None,
         sink: RecentValueFiles | None,
-        threshold: int,
     ) -> None:
         self._directory = path / DIRECTORY
         self._source, self._sink = source, sink
-        self.threshold = threshold
+        self.find_references = find_references
+        self.threshold = maxsize if options.compression else options.large_bytes
+        """The minimum size of a value that has its own file."""
+        self.batch_threshold = min(options.batch_value_bytes, self.threshold)
+        """The minimum size of a value in a batch file."""
+        self._batch_file_bytes = maxsize if options.compression else options.batch_file_bytes
+        self.allows_batch_files = False
+        """Set this once a durable format marker keeps older versions from opening the database."""
+        self.wants_batch_files = False
+        """Whether any batch has been large enough for a file."""
+        self.batch_files = BatchIndex()
+        self.unflushed_bytes = 0
+        """The size of the values written to batch files since `mark_durable`."""
+        self.open_files = OpenFiles(options.open_batch_files_max)
         self.files_by_key: dict[bytes, tuple[int, int]] = {}
-        """The file number and value size for each key whose value is in a file."""
+        """The file number and value size for each key whose value has its own file."""
         self._sizes: dict[bytes, int] = {}  # total value size by key prefix
+        catalogs: list[Reference] = []
         for row, record in index:
-            number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
-            size = _NUMBER.unpack_from(record)[0]
-            self._track(record[_NUMBER.size :], number, size)
+            if row.startswith(BATCH_INDEX_PREFIX):
+                catalogs.append(decode_reference(record))
+            else:
+                number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
+                size = _NUMBER.unpack_from(record)[0]
+                self._track(record[_NUMBER.size :], number, size)
         self.used = file_checks.is_dir(self._directory)
         """Whether LevelDB may contain references."""
         self._dead: list[int] = []  # files whose rows were overwritten or deleted
@@ -202,9 +135,13 @@ class LargeValues:
         """The total size of the values in obsolete files."""
         self.needed: dict[int, file_checks.Fingerprint] = {}
         """The files that a restart may need: live ones, and obsolete ones until `mark_durable`."""
-        self._next = 1 + self._scan_files({number for number, _ in self.files_by_key.values()})
+        indexed = {number for number, _ in self.files_by_key.values()}
+        self._next = 1 + self._scan_files(indexed | {catalog.file for catalog in catalogs})
+        for catalog in catalogs:
+            self._load_batch_file(catalog)
         self._unsynced: list[tuple[int, ValueFile]] = []  # files waiting to be synced
         self._is_directory_dirty = False  # whether the directory needs an fsync
+        self._is_parent_dirty = True  # An earlier process may have died before it synced this.
         self._deletable: deque[int] = deque()  # obsolete files that no crash can make live again
         self._views: dict[int, None] = {}  # open views, oldest first
         self._last_view = 0
@@ -214,26 +151,21 @@ class LargeValues:
         self._remover: Thread | None = None
         self._removals_started = self._removals_done = 0  # each is written by one thread
 
-    # Methods for the writer thread. A value is stored in a file if it has at least `threshold`
-    # bytes or starts with `REFERENCE_PREFIX`.
+    # Methods for the writer thread. Call `discard` before a key is written, and `sync` before the
+    # batch is.
 
-    def put(self, key: bytes, value: bytes, put: Put, delete: Delete) -> int:
+    def put(self, key: bytes, value: bytes, put: Put) -> int:
         """Write a value's file, and add its reference and index row to a batch.
-
-        The caller must call `sync` before writing the batch.
 
         Returns:
             The number of bytes added to the batch.
         """
-        self.discard(key, delete)
         if not file_checks.is_dir(self._directory):
             is_database_gone = not file_checks.is_dir(self._directory.parent)
             if is_database_gone and not value.startswith(REFERENCE_PREFIX):
                 put(key, value)  # A failure would end the process, which has the only copy.
                 return len(value)
-            self._directory.mkdir(mode=0o700)
-            sync_directory(self._directory.parent)
-            self.used = True
+            self._create_directory()
         number = self._next
         self._next += 1
         file = self.file_path(number)
@@ -255,24 +187,76 @@ class LargeValues:
         self.needed[number] = file_checks.fingerprint(file.stat())
         return len(reference) + len(record) + len(INDEX_PREFIX)
 
+    def put_together(self, rows: Mapping[bytes, bytes], put: Put) -> int:
+        """Add rows to a batch, with their values in one file if they are large enough for that.
+
+        Returns:
+            The approximate number of bytes added to the batch.
+        """
+        size = sum(map(len, rows.values()))
+        if size >= self._batch_file_bytes:
+            self.wants_batch_files = True
+            if self.allows_batch_files and self._put_batch_file(rows, put):
+                self.unflushed_bytes += size
+                return len(rows) * HEAD_AT
+        for key, value in rows.items():
+            put(key, value)
+        return size
+
+    def _put_batch_file(self, rows: Mapping[bytes, bytes], put: Put) -> bool:
+        """Write and sync a batch file. Return False, with `put` unused, if it cannot be created."""
+        number = self._next + BATCH_FLAG
+        self._next += 1
+        try:
+            if not file_checks.is_dir(self._directory):
+                self._create_directory()
+            file = OpenFile(os.open(self.file_name(number), _CREATE | os.O_RDWR, 0o600))
+        except OSError as error:
+            # The WAL is already open, so the node can continue. `integrity/` reports the cause.
+            log.debug("storing a batch in LevelDB, because no file can be created: %s", error)
+            return False
+        pieces, catalog, location = encode_file(number, rows)
+        with open(file.descriptor, "wb", buffering=MIB, closefd=False) as stream:
+            stream.writelines(pieces)
+        sync_file(file.descriptor)
+        self._is_directory_dirty = True
+        for key, begin, end, checksum in catalog.locations():
+            put(key, REFERENCE_PREFIX + LOCATION.pack(number, begin, end - begin, checksum))
+        put(BATCH_INDEX_PREFIX + _NUMBER.pack(number), location.encode())
+        samples = draw_samples(number, catalog)
+        self.batch_files.add(location, samples, live=samples)
+        self._count_catalog(catalog, 1)
+        self.needed[number] = file_checks.fingerprint(os.fstat(file.descriptor))
+        self.open_files.add(number, file)
+        return True
+
+    def retire(self, retired: RetiredFile, delete: Delete) -> None:
+        """Delete the index row of a batch file, in the batch that replaces its last references."""
+        file, catalog = retired
+        delete(BATCH_INDEX_PREFIX + _NUMBER.pack(file.number))
+        self.batch_files.remove(file)
+        self._count_catalog(catalog, -1)
+        self._make_obsolete(file.number, file.size)
+
     def discard(self, key: bytes, delete: Delete) -> None:
-        """Delete the index row of a key's file, if any, when the key is overwritten or deleted."""
+        """Record an overwrite or delete. If the key has its own file, delete its index row."""
+        self.batch_files.discard(key)
         tracked = self.files_by_key.pop(key, None)
         if tracked is not None:
             number, size = tracked
             delete(INDEX_PREFIX + _NUMBER.pack(number))
-            self._dead.append(number)
-            self.dead_bytes += size
-            prefix = key[:SIZE_PREFIX_BYTES]
-            self._sizes[prefix] -= size
-            if not self._sizes[prefix]:
-                del self._sizes[prefix]
+            self._make_obsolete(number, size)
+            self._count_size(key[:SIZE_PREFIX_BYTES], -size)
 
     def sync(self) -> None:
         """Sync the files and directory entries created since the last call."""
         if self._is_directory_dirty:
             self._sync_files()
             sync_directory(self._directory)
+            if self._is_parent_dirty:
+                sync_directory(self._directory.parent)
+                self._is_parent_dirty = False
+            self.used = True
             self._is_directory_dirty = False
 
     def _sync_files(self) -> None:
@@ -299,6 +283,7 @@ class LargeValues:
 
     def mark_durable(self) -> None:
         """Record that all overwrites and deletes so far are durable."""
+        self.unflushed_bytes = 0
         if self._dead:
             for number in self._dead:
                 self.needed.pop(number, None)
@@ -308,26 +293,25 @@ class LargeValues:
 
     # Methods for the event loop
 
-    def read(self, value: bytes) -> bytes:
-        """Return the value that a stored reference points to, or `value` if it is not a reference.
-
-        Raises:
-            ValueDamaged: The file is missing or corrupt.
-        """
-        if not value.startswith(REFERENCE_PREFIX):
-            return value
-        reference = decode_reference(value)
-        file, head = self.file_path(reference.file), reference.head
-        content = read_content(file, reference)
-        if self._sink is not None:  # entries read from the log at startup will be applied again
-            self._sink.add(_describe_file(file, content))
-        return head + content if head else content
-
     def resolve_rows(
         self, rows: Iterator[tuple[bytes, bytes]], fail: Callable[[BaseException], NoReturn]
     ) -> Iterator[tuple[bytes, bytes]]:
         """Resolve references in `rows`, which must have been opened in this event loop callback."""
-        return _ResolvedRows(self, rows, fail) if self.used else rows
+        return self._resolve_rows(rows, _View(self), fail) if self.used else rows
+
+    def _resolve_rows(
+        self,
+        rows: Iterator[tuple[bytes, bytes]],
+        view: "_View",
+        fail: Callable[[BaseException], NoReturn],
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the resolved rows. The generator keeps `view` open until it ends or is dropped."""
+        read = self.read
+        try:
+            for row in rows:
+                yield row if row[1] < REFERENCE_PREFIX else (row[0], read(row[1]))
+        except ValueDamaged as error:
+            fail(error)
 
     def size(self, lo: bytes, hi: bytes) -> int:
         """Return the approximate size of the files in a key range."""
@@ -379,6 +363,7 @@ class LargeValues:
         anything afterward, because file numbers can be reused.
         """
         self._waiting.clear()
+        self.open_files.close()
         if self._remover is not None:
             self._removals.put(None)
             self._remover.join()
@@ -387,17 +372,50 @@ class LargeValues:
 
     # Methods for any thread
 
+    def read(self, value: bytes, is_protected: bool = True) -> bytes:
+        """Return the value that a stored reference points to, or `value` if it is not a reference.
+
+        Args:
+            is_protected: Whether the file cannot be deleted during the call, as with a view,
+                and on the event loop and the writer thread. Otherwise, the call takes no lock and
+                may fail although nothing is damaged. It still never returns a wrong value, because
+                files are immutable and an open database does not reuse their numbers.
+
+        Raises:
+            ValueDamaged: The file is missing or corrupt.
+        """
+        if not value.startswith(REFERENCE_PREFIX):
+            return value
+        number, begin, length, checksum = _unpack_location(value, LOCATION_AT)
+        try:
+            file = self.open_files.get(number)
+            if file is None and is_protected and number >= BATCH_FLAG:
+                file = self.open_files.open(number, self.file_name(number))
+            if file is None:
+                content = read_range(self.file_name(number), begin, length)
+            else:
+                content = os.pread(file.descriptor, length, begin)
+        except OSError as error:
+            raise ValueDamaged(f"{self.file_name(number)}: {error.strerror}") from error
+        if len(content) != length or crc32(content) != checksum:
+            raise ValueDamaged(f"{self.file_name(number)}: wrong length or checksum")
+        if number >= BATCH_FLAG:
+            return content
+        if self._sink is not None:  # entries read from the log at startup will be applied again
+            self._sink.add(describe_file(self.file_path(number), content))
+        return value[HEAD_AT:] + content
+
     def file_path(self, number: int) -> Path:
-        return self._directory / f"{number:016x}"
+        return self._directory / name_of(number)
 
     def file_name(self, number: int) -> str:
         """Like `file_path`, but faster."""
-        return f"{self._directory}/{number:016x}"
+        return f"{self._directory}/{name_of(number)}"
 
     def files_on_disk(self) -> set[int]:
         """Return the numbers of the files that exist."""
         files = self._directory.iterdir() if file_checks.is_dir(self._directory) else ()
-        return {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
+        return {number for file in files if (number := number_of(file.name)) is not None}
 
     # Internals
 
@@ -412,20 +430,48 @@ class LargeValues:
     def _run_remover(self) -> None:
         while (files := self._removals.get()) is not None:
             for number in files:
+                self.open_files.forget(number)
                 with contextlib.suppress(OSError):  # the next startup retries
                     self.file_path(number).unlink()
             self._removals_done += 1
 
     def _track(self, key: bytes, number: int, size: int) -> None:
         self.files_by_key[key] = number, size
-        prefix = key[:SIZE_PREFIX_BYTES]
-        self._sizes[prefix] = self._sizes.get(prefix, 0) + size
+        self._count_size(key[:SIZE_PREFIX_BYTES], size)
+
+    def _count_catalog(self, catalog: Catalog, sign: int) -> None:
+        for prefix, size in catalog.sizes_by_prefix(SIZE_PREFIX_BYTES):
+            self._count_size(prefix, sign * size)
+
+    def _count_size(self, prefix: bytes, change: int) -> None:
+        self._sizes[prefix] = self._sizes.get(prefix, 0) + change
+        if not self._sizes[prefix]:
+            del self._sizes[prefix]
+
+    def _make_obsolete(self, number: int, size: int) -> None:
+        self._dead.append(number)
+        self.dead_bytes += size
+
+    def _create_directory(self) -> None:
+        self._directory.mkdir(mode=0o700)
+        self._is_parent_dirty = True
+
+    def _load_batch_file(self, location: Reference) -> None:
+        try:
+            catalog = read_catalog(self.file_path(location.file), location)
+        except ValueDamaged as damage:
+            advice = f"Restore the file if you have a copy. Otherwise: {REJOIN_ADVICE}"
+            raise DataUnusable(f"{damage}. {open_files_hint(damage) or advice}") from damage
+        samples = draw_samples(location.file, catalog)
+        live = self.find_references(location.file, sorted(samples))
+        self.batch_files.add(location, samples, live)
+        self._count_catalog(catalog, 1)
 
     def _write(self, file: Path, value: bytes) -> None:
         if len(self._unsynced) >= OPEN_MAX:
             self._sync_files()
-        handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        self._unsynced.append((handle, _describe_file(file, value)))
+        handle = os.open(file, _CREATE | os.O_WRONLY, 0o600)
+        self._unsynced.append((handle, describe_file(file, value)))
         unwritten = memoryview(value)
         while unwritten:
             unwritten = unwritten[os.write(handle, unwritten) :]
@@ -451,51 +497,15 @@ class LargeValues:
             )
         for number in needed:
             self.needed[number] = file_checks.fingerprint(self.file_path(number).stat())
-        return max(found, default=0)
+        return max((number % BATCH_FLAG for number in found), default=0)
 
 
-class _ResolvedRows:
-    """An iterator that resolves references and holds a view for as long as it exists."""
+class _View:
+    """Holds a view for as long as it exists."""
 
-    def __init__(
-        self,
-        large: LargeValues,
-        rows: Iterator[tuple[bytes, bytes]],
-        fail: Callable[[BaseException], NoReturn],
-    ) -> None:
-        self._large, self._rows, self._fail = large, rows, fail
+    def __init__(self, large: LargeValues) -> None:
+        self._large = large
         self._view = large.open_view()
-
-    def __iter__(self) -> "_ResolvedRows":
-        return self
-
-    def __next__(self) -> tuple[bytes, bytes]:
-        key, value = next(self._rows)
-        try:
-            return key, self._large.read(value)
-        except ValueDamaged as error:
-            self._fail(error)
 
     def __del__(self) -> None:
         self._large.close_view(self._view)
-
-
-def _describe_file(file: Path, value: bytes) -> ValueFile:
-    return ValueFile(file, len(value), value[-END_BYTES:])
-
-
-def _try_link(file: Path, to: Path) -> bool:
-    """Create a hard link. Return False if that fails, as across disks or at the link limit."""
-    try:
-        os.link(file, to)
-    except OSError:
-        return False
-    return True
-
-
-def _read(file: Path, begin: int, length: int) -> bytes:
-    handle = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return os.pread(handle, length, begin)
-    finally:
-        os.close(handle)

@@ -1,0 +1,86 @@
+"""Tests the migration to batch files, and that older releases refuse a directory that has them."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from raft.disk.records import FLAG_BATCH_FILES, IDENTITY_KEY, flags_of
+from shardkv.datadir import node_directory
+from tests.support.batch_files import batch_files, settle
+from tests.support.seeds import some
+from tests.support.versions import RELEASES, version_of
+
+DOCUMENTS = {b"document/%03d" % number: b"%04d" % number * 1000 for number in range(500)}
+
+
+@pytest.mark.slow
+def test_no_batch_file_is_written_before_the_marker_is_durable(tmp_path: Path) -> None:
+    directory, batch = tmp_path / "node", list(DOCUMENTS.items())
+    node_directory.create(directory, cluster=bytes(16), settings={"node": "n1"})
+    identity = node_directory.identity(directory)
+
+    async def main() -> None:
+        databases = await node_directory.open_databases(directory, identity)
+        data, log = databases.data_disk, databases.log_disk
+        data.write(batch[:10])
+        await settle(data)
+        await settle(log)
+        assert not flags_of(log.get(IDENTITY_KEY))
+
+        synced = asyncio.get_running_loop().create_future()
+        log.after_sync = lambda: synced
+        for _ in range(2):
+            data.write(batch)
+            await settle(data)
+        assert not batch_files(data.path)
+
+        synced.set_result(None)
+        await log.sync([])
+        data.write(batch)
+        await settle(data)
+        assert batch_files(data.path)
+        assert flags_of(log.get(IDENTITY_KEY)) == FLAG_BATCH_FILES
+        await databases.close()
+
+        databases = await node_directory.open_databases(directory, identity)
+        assert databases.data_disk.large_values.allows_batch_files
+        await databases.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", some(reversed(RELEASES)))
+def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, release: str) -> None:
+    source, store = tmp_path / "source", tmp_path / "store"
+    version_of(RELEASES[release], source)
+
+    def put_with_old_release() -> subprocess.CompletedProcess[str]:
+        program = (
+            f"import shardkv\nwith shardkv.open({str(store)!r}) as kv: kv.put('old', 'o' * 4000)"
+        )
+        command = [sys.executable, "-c", program]
+        return subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
+
+    assert put_with_old_release().returncode == 0
+    with shardkv.open(store) as kv:
+        kv.put_many(DOCUMENTS)
+        kv.compact()
+        kv.put_many(DOCUMENTS)
+        kv.compact()
+        kv.put_many(DOCUMENTS)
+    files = set(store.glob("*/large/*.batch"))
+    assert {file.parts[-3] for file in files} == {"log", "data"}
+
+    refused = put_with_old_release()
+
+    assert refused.returncode != 0
+    assert "newer version" in refused.stderr
+    assert set(store.glob("*/large/*.batch")) == files
+    with shardkv.open(store) as kv:
+        assert {key: kv.get(key) for key in DOCUMENTS} == DOCUMENTS
+        assert kv.get("old") == b"o" * 4000
