@@ -121,7 +121,7 @@ RUN_BATCH_MIN: Final = 100
 """A batch is scanned for runs of deletes if it is a cleanup or has at least this many rows."""
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
-QUEUED_BYTES_MAX: Final = 3 * BUFFER_BYTES_MAX
+QUEUED_BYTES_MAX: Final = 4 * BUFFER_BYTES_MAX
 """Backpressure starts when this many bytes are queued for LevelDB, and ends at half as many."""
 RANGE_ROWS: Final = 16
 """A range scan has to check every buffered row. If there are more than this, the buffer is

@@ -160,7 +160,7 @@ class DatabaseSpace:
     async def flush_in_background(self) -> None:
         """Flush the memtable, but not on the writer thread, where that would delay the fsyncs."""
         if self._parts.reclaimer.can_create_files():
-            flush = partial(self._parts.db.compact_range, start=KEYSPACE_END, stop=KEYSPACE_END)
+            flush = partial(self._parts.reclaimer.compact_range, KEYSPACE_END, KEYSPACE_END)
             await self._in_background(flush)
 
     async def discard_old_wal(self) -> None:
@@ -228,9 +228,9 @@ class DatabaseSpace:
         parts.close_reader()
 
         def compact() -> int:
-            parts.db.compact_range(start=KEYSPACE_END, stop=KEYSPACE_END)  # flushes, adding a table
+            parts.reclaimer.compact_range(KEYSPACE_END, KEYSPACE_END)  # flushes, adding a table
             before = self._size(b"", KEYSPACE_END)  # a table may extend far beyond the piece
-            parts.db.compact_range(start=lo, stop=hi)
+            parts.reclaimer.compact_range(lo, hi)
             return max(0, before - self._size(b"", KEYSPACE_END))
 
         return await self._in_background(compact)

@@ -136,9 +136,7 @@ class CallingThread:
     ) -> object:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._hints.tracks_reads:
-            row = reject_file_head(
-                key, self._run(self._engine, Pending(self._unsent, encode_key(key)), timeout)
-            )
+            row = reject_file_head(key, self._read(encode_key(key), timeout))
         else:
             row = self.get_row(
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
@@ -167,9 +165,16 @@ class CallingThread:
                 session=session,
                 timeout=timeout,
             )
+        if session is None:
+            return reject_file_head(key, self._read(encode_key(key), timeout))
         pending = Pending(self._unsent, encode_key(key))
         pending.read_session = check_session(session, self._cluster)
         return reject_file_head(key, self._run(self._engine, pending, timeout))
+
+    def _read(self, key: bytes, timeout: float | None) -> Row:
+        """Do a linearizable read without a session."""
+        row: Row = self._run(self._engine, Pending(self._unsent, key), timeout)
+        return row
 
     def read_row(self, key: bytes) -> Row:
         pending = Pending(self._unsent, key)

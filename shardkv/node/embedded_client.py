@@ -92,18 +92,19 @@ class EmbeddedCalls(CallingThread):
         self._pacer = clerk._pacer
 
     def read_row(self, key: bytes) -> Row:
-        row: Row = self._run(self._engine, Pending(self._unsent, key), None)
-        return row
+        return self._read(key, None)
 
-    def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
-        if pending.op is None and pending.read_session is None and not is_finalizing():
-            assert pending.key is not None
+    def _read(self, key: bytes, timeout: float | None) -> Row:
+        if not is_finalizing():
             if timeout is not None:
                 positive_seconds(timeout)
             if len(self._reads.served) % GETS_PER_YIELD == GETS_PER_YIELD - 1:
                 self._yield_gil()
-            if (row := self._reads.read(pending.key)) is not None:
+            if (row := self._reads.read(key)) is not None:
                 return row
+        return super()._read(key, timeout)
+
+    def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         return self._on_loop(self._begin, engine, pending, timeout)
 
     # On the event loop

@@ -384,7 +384,7 @@ class LargeValues:
         Raises:
             ValueDamaged: The file is missing or corrupt.
         """
-        if not value.startswith(REFERENCE_PREFIX):
+        if value[:LOCATION_AT] != REFERENCE_PREFIX:
             return value
         number, begin, length, checksum = _unpack_location(value, LOCATION_AT)
         try:
