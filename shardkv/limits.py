@@ -146,7 +146,7 @@ ROUNDS_UNTIL_SLOWER: Final = 3
 A round is slow if more than half as many change log rows were written as were transferred.
 """
 STALLED_ROUNDS_MAX: Final = 24
-"""Number of slow rounds since the backlog last halved after which the shard is frozen anyway."""
+"""Number of slow rounds after which the shard is frozen anyway. See `TransferProgress`."""
 SLOWED_BYTES_PER_SECOND: Final = 4 * MIB
 """The initial write rate limit of a throttled shard. Each further step halves it."""
 WRITE_OVERHEAD_BYTES: Final = 256

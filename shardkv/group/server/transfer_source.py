@@ -65,9 +65,10 @@ class TransferProgress:
     may therefore take many rounds without being throttled.
 
     The transfer still finishes (L4). The number of rounds with progress is bounded by the number of
-    change rows. The number without progress is bounded by `STALLED_ROUNDS_MAX` for each halving of
-    the backlog. That counter is reset at each halving because some rounds of a large transfer are
-    slow on any disk.
+    change rows. The number without progress is bounded by `STALLED_ROUNDS_MAX` between two resets
+    of that counter, and the backlog is smaller at each reset. It is reset when the backlog has
+    halved, or has shrunk over as many rounds with progress, because some rounds are slow on any
+    disk, and halving a backlog of large values takes hundreds.
 
     `throttle_level` counts the throttling steps. Each further step halves the permitted write rate.
     """
@@ -76,17 +77,21 @@ class TransferProgress:
         self.throttle_level = 0
         self._last: tuple[int, int] | None = None
         self._stalled_rounds = 0  # consecutive rounds without progress
-        self._stalled_rounds_total = 0  # rounds without progress since the backlog last halved
-        self._backlog_at_halving = 0  # the backlog when it last halved
+        self._stalled_rounds_total = 0  # rounds without progress since the last reset
+        self._backlog_at_reset = 0
+        self._good_rounds = 0  # rounds with progress since the last reset
         self._paid_until = 0.0  # loop time in seconds
 
     def record_round(self, counter: int, total: int) -> None:
         """Record a round in which the destination requests change row `counter` out of `total`."""
         last, self._last = self._last, (counter, total)
         left = total - counter
-        if last is None or 2 * left <= self._backlog_at_halving:
-            self._backlog_at_halving, self._stalled_rounds_total = left, 0
-        if last is None or 2 * (total - last[1]) <= counter - last[0] > 0:
+        is_good = last is None or 2 * (total - last[1]) <= counter - last[0] > 0
+        self._good_rounds += is_good
+        is_shrinking = self._good_rounds >= STALLED_ROUNDS_MAX and left < self._backlog_at_reset
+        if last is None or 2 * left <= self._backlog_at_reset or is_shrinking:
+            self._backlog_at_reset, self._stalled_rounds_total, self._good_rounds = left, 0, 0
+        if is_good:
             self._stalled_rounds = 0
             return
         self._stalled_rounds += 1

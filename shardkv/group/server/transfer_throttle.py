@@ -124,9 +124,11 @@ class TransferThrottle:
         """Return whether a group may start to pull another shard.
 
         Every group may pull one shard regardless of the others. No group therefore waits for the
-        transfers of another, which might in turn depend on its own (L12). A busy node starts no
-        more than that, because additional transfers would only queue up for the budget.
+        transfers of another, which might in turn depend on its own (L12). A busy node starts more
+        only in proportion to its budget. They would only queue up for a small budget, whereas one
+        transfer, which waits for each chunk to commit, cannot use a large one.
         """
         if gid not in self._pulls:
             return True
-        return sum(self._pulls.values()) < TRANSFERS_MAX and not self.is_busy
+        share = self.budget.percent / 100 if self.is_busy else 1.0
+        return sum(self._pulls.values()) < TRANSFERS_MAX * share

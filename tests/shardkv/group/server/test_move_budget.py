@@ -169,3 +169,16 @@ def test_groups_share_the_limit_on_pulls_but_each_gets_one() -> None:
         assert [throttle.may_start_pull(one), throttle.may_start_pull(two)] == [True, False]
 
     run(main())
+
+
+@pytest.mark.parametrize(("percent", "pulls"), [(1, 1), (25, 1), (60, 3), (100, TRANSFERS_MAX)])
+def test_a_larger_budget_lets_a_busy_node_pull_more_shards(percent: int, pulls: int) -> None:
+    async def main() -> None:
+        throttle = TransferThrottle(lambda: 100, asyncio.get_running_loop().time)
+        throttle.budget.percent = percent
+        throttle.record_pulls(GroupId(1), pulls - 1)
+        assert throttle.may_start_pull(GroupId(1))
+        throttle.record_pulls(GroupId(1), pulls)
+        assert not throttle.may_start_pull(GroupId(1))
+
+    run(main())

@@ -226,3 +226,27 @@ def test_halving_the_backlog_resets_the_count_of_stalled_rounds(backlog, rounds_
         progress.record_round(1200 - backlog, 1200)
 
     assert progress.has_failed
+
+
+@pytest.mark.parametrize(("burst", "fails"), [(319, False), (320, True)])
+def test_bursts_of_writes_do_not_freeze_a_large_backlog_that_shrinks(burst, fails):
+    """With 64 large values in a chunk, halving the backlog takes hundreds of rounds."""
+    progress, counter, total = TransferProgress(), 0, 25_000
+
+    for rounds in range(1_000):
+        counter, total = counter + 64, total + (burst if rounds % 5 == 1 else 0)
+        progress.record_round(counter, total)
+        if progress.has_failed:
+            break
+
+    assert progress.has_failed == fails
+
+
+@pytest.mark.parametrize(("missing", "fails"), [(0, False), (1, True)])
+def test_as_many_rounds_with_progress_make_up_for_the_stalled_ones(missing, fails):
+    progress, last = TransferProgress(), STALLED_ROUNDS_MAX - missing
+
+    for counter in [*[0] * STALLED_ROUNDS_MAX, *range(1, last + 1), last]:
+        progress.record_round(counter, 10_000)
+
+    assert progress.has_failed == fails
