@@ -249,7 +249,9 @@ class SnapshotTransfers:
         if self.pacer is not None:
             self.pacer.charge(0.0, len(chunk.data))
         reply = ChunkReply(self._id, chunk.source, chunk.stream, next_chunk)
-        backpressure = self._store.backpressure
+        backpressure: asyncio.Future[Any] | None = self._store.backpressure
+        if backpressure is None and self.pacer is not None:
+            backpressure = self.pacer.reserve(len(chunk.data))
         if backpressure is None:
             self._post(reply)
         else:  # backpressure: delay the reply until the disk has caught up

@@ -16,6 +16,7 @@ from raft.types import GroupId, NodeId, ReplicaId
 from shardctrler.types import ShardId
 from shardkv.group.migration.reserve import FREE_BYTES_MIN
 from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
+from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import MIB, MOVE_BUDGET_PERCENT
 from shardkv.protocol.command_codec import encode
@@ -397,5 +398,35 @@ def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_rese
             assert not any(staged(world, shard))
             assert world.phase(ONE, shard) is Phase.MOVING
         assert await world.clerk.get(world.key(shard)) == VALUE
+
+    run_scenario(scenario)
+
+
+# Compaction debt
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "shard"])
+def test_an_idle_destination_receives_nothing_more_while_it_waits_for_compaction(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    async def scenario(world: World) -> None:
+        turn = asyncio.get_running_loop().create_future()
+        sizes: list[int] = []
+
+        def reserve(_: TransferThrottle, size: int, core: object = None) -> object:
+            sizes.append(size)
+            return turn
+
+        monkeypatch.setattr(TransferThrottle, "reserve", reserve)
+        if kind == "snapshot":
+            await start_replica_move(world, replaces=False)
+        else:
+            await world.start([OLD, NEW])
+            await world.join(TWO)
+        await until(lambda: sizes)
+        await asyncio.sleep(1.5)
+        assert sizes == [pytest.approx(CHUNK_BYTES, rel=0.3)]
+        turn.set_result(True)
+        await (until(lambda: has_joined(world)) if kind == "snapshot" else world.settled())
 
     run_scenario(scenario)

@@ -416,6 +416,11 @@ class MigrationDriver:
             self._budget.charge(size)
             wait = self._throttle.received.charge(size)
             # A frozen shard is unavailable, so it is not throttled. Later transfers make up for it.
+            if last.end is None and (
+                turn := self._throttle.reserve(size, self._server.replica.core)
+            ):
+                await turn  # compaction is behind on a member
+                started = self._loop.time()
             if wait and last.end is None:
                 await asyncio.sleep(wait)  # do not prefetch: the response would go stale
             elif self._prefetch(pull, last):
