@@ -164,8 +164,11 @@ class ClientInternals:
         The resources that own this client stay open.
 
         Args:
-            failure: Why the client stops, unless the program closed it. Watches raise this error.
+            failure: Why the client stops, unless the program closed it. Watches raise this error,
+                and the errors of other operations quote it.
         """
+        if failure is not None and not self.engine.shared.failure:
+            self.engine.shared.failure = str(failure)
         ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
         for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
             if client is not None:

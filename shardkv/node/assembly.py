@@ -344,6 +344,11 @@ class GroupServices:
             )
             self._marker_task = start_background_task(self._store_level(flags, store), on_failure)
 
+    async def wait_for_stored_level(self, seconds: float) -> None:
+        """Wait up to `seconds` for the write and the flush that follow a new feature level."""
+        if self._marker_task is not None:
+            await asyncio.wait([self._marker_task], timeout=seconds)
+
     async def _store_level(self, flags: int, store: StateStore) -> None:
         await self.host.raise_format_marker(flags)
         # No marker can keep out 0.5.0 and admit 0.6.0. Those versions find a newer level at startup

@@ -263,6 +263,9 @@ async def _open_locked(
             compactor.serve(node.transport)
             compactor.start()
             internals_of(node.clerk).set_compactor(partial(compact_embedded, compactor))
+            # Every startup flushes the data. If the caller deleted or moved a file during that
+            # flush, the storage would fail before the monitor could repair or report the damage.
+            await node.assembly.wait_for_stored_level(BOOTSTRAP_SECONDS)
         yield node
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
@@ -344,7 +347,7 @@ class _StorageFailureHandler:
     """Closes the store when its storage fails.
 
     Nothing is written or acknowledged after a failed write. Pending operations report an unknown
-    outcome, and later ones report that the store is closed.
+    outcome, and later ones report that the store is closed. Both name the cause.
     """
 
     def __init__(self) -> None:
@@ -358,11 +361,12 @@ class _StorageFailureHandler:
         self._loop.call_soon_threadsafe(self._stop, failure)
 
     def _stop(self, failure: BaseException) -> None:
-        log.critical("the store is closed: %s", _storage_error_message(failure))
+        cause = _storage_error_message(failure)
+        log.critical("the store is closed: %s", cause)
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:
-            closed = Closed("the store is closed because its storage failed; see the log")
+            closed = Closed(f"the store is closed because its storage failed: {cause}")
             self._closing.append(self._loop.create_task(internals_of(self.clerk).stop(closed)))
 
     def has_failed(self) -> bool:

@@ -51,7 +51,7 @@ class EmbeddedClerk(Clerk):
         super().__init__(*args, **kwargs)
         self._reads = reads
         self._pacer = pacer
-        self._operations.storage_alarm = storage_alarm
+        self._operations.shared.storage_alarm = storage_alarm
 
     async def get_row(
         self,

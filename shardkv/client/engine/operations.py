@@ -163,8 +163,6 @@ class Operations:
         if shared is None:
             shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
         self.shared = shared
-        self.storage_alarm: Callable[[], str] = lambda: ""
-        """Returns the damage for which an embedded store rejects writes, if there is any."""
         self._cluster_view = shared.view
         self._budget = shared.budget
         self._tracer = shared.tracer
@@ -508,7 +506,7 @@ class Operations:
     def _give_up(self, pending: Pending, reason: str) -> None:
         failure = self._describe_failure(pending)
         message = f"{reason} ({failure})" if failure else reason
-        outage = self.describe_outage(pending)
+        outage = self.shared.failure or self.describe_outage(pending)
         if isinstance(pending, ReadPending) and pending.stale_error is not None:
             self._fail(pending, pending.stale_error)
         elif pending.maybe_applied and outage:
@@ -739,7 +737,7 @@ class Operations:
 
     def _on_disk_full(self, gid: GroupId, pending: Pending) -> None:
         """Fail a write after the leader's disk has been full for longer than a failover takes."""
-        alarm = self.storage_alarm()
+        alarm = self.shared.storage_alarm()
         if pending.maybe_applied:
             reason = alarm or f"the disk of group {gid}'s leader is full, or its files are damaged"
             self._fail(pending, OutcomeUnknown(reason))
@@ -862,6 +860,8 @@ class Operations:
         return link
 
     def _closed_error(self) -> ShardKVError:
+        if self.shared.failure:
+            return Closed(self.shared.failure)
         if asyncio.get_running_loop() is self._loop:
             return Closed()
         return Closed(

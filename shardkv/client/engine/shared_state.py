@@ -63,3 +63,13 @@ class SharedState:
         """Creates a transport with its own connections, or is None if the client cannot."""
         self.contexts: dict[Pending, str] = {}
         """The W3C `traceparent` of each operation that has a span, or "" if it is not sampled."""
+        self.storage_alarm: Callable[[], str] = lambda: ""
+        """Returns the damage for which an embedded store rejects writes, if there is any."""
+        self.failure = ""
+        """Why the client has stopped, or "" if it is running or the program closed it."""
+
+    def describe_close(self, outcome: str) -> str:
+        """Return the error message for an operation that ends because the client is closing."""
+        if self.failure:
+            return f"{outcome}: {self.failure}"
+        return f"the client was closed: {outcome}"

@@ -98,7 +98,9 @@ class ControlOperations(Operations):
         """
         pending.future.add_done_callback(on_done or consume_exception)
         if self._closed:
-            pending.future.set_exception(Unavailable("the client was closed"))
+            pending.future.set_exception(
+                Unavailable(self.shared.failure or "the client was closed")
+            )
             return
         may_shed = self._is_shedding and type(pending) is PreparePending
         if may_shed and self._try_shed(pending, self._loop.time(), seconds):
@@ -434,9 +436,10 @@ class _Run:
     def abandon(self) -> None:
         """Stop because the client is closing, and report what is known to the caller."""
         if not self._is_background:
-            error: ShardKVError = Unavailable("the client was closed: nothing was done")
+            shared = self._runner.engine.shared
+            error: ShardKVError = Unavailable(shared.describe_close("nothing was done"))
             if self._commit is not None:
-                text = "the client was closed: the home shard may still commit the transaction"
+                text = shared.describe_close("the home shard may still commit the transaction")
                 error = OutcomeUnknown(text)
             self._report_result(ReportResult(error))
         self._step, self._awaits_commit = (), False

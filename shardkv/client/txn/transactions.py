@@ -101,7 +101,7 @@ class Transactions(Operations):
         deadline = self._loop.time() + seconds
         pending.shard = pending.locate_shard(await self.routing(seconds))
         if self._closed:
-            raise Unavailable("the client was closed: nothing was done")
+            raise Unavailable(self.shared.describe_close("nothing was done"))
         limit = (
             FENCED_KEY_BYTES_MAX if isinstance(pending, AnchoredPending) else TRANSACTION_BYTES_MAX
         )

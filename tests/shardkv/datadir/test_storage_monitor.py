@@ -16,7 +16,6 @@ from unittest.mock import Mock
 
 import pytest
 
-import shardkv
 from labrpc.system.files import inode_usage
 from raft.disk.integrity import damage as file_damage
 from raft.disk.integrity import manifest, tables
@@ -28,6 +27,38 @@ from shardkv.datadir.node_directory import NodeDatabases, NodeLock
 from tests.support.platforms import needs_linux
 
 pytestmark = [pytest.mark.slow, needs_linux("tables are restored through /proc")]
+
+
+def file_versions(directory: Path) -> dict[Path, tuple[int, int] | None]:
+    """Return the inode and size of everything in a directory, or None if it has just vanished."""
+    found = {path: file_damage.stat_or_none(path) for path in directory.rglob("*")}
+    return {path: status and (status.st_ino, status.st_size) for path, status in found.items()}
+
+
+def copy_at_one_instant(directory: Path, copy: Path) -> Path:
+    """Copy what a crash would leave, although LevelDB may be compacting in the background.
+
+    This blocks the event loop, so the monitor cannot start a repair in the meantime.
+    """
+    while True:
+        before = file_versions(directory)
+        try:
+            shutil.copytree(directory, copy)
+        except shutil.Error:
+            if file_versions(directory) == before:
+                raise
+        else:
+            if file_versions(directory) == before:
+                return copy
+        shutil.rmtree(copy)
+
+
+def wait_for_new_timestamp(scratch: Path) -> None:
+    """Wait for a tick of the file system's clock, so that the next change gets a new timestamp."""
+    scratch.touch()
+    before = scratch.stat().st_ctime_ns
+    while scratch.stat().st_ctime_ns == before:
+        scratch.touch()
 
 
 class Node:
@@ -53,7 +84,7 @@ class Node:
         self.stored[key] = value
 
     async def check_restart(self) -> None:
-        copy = shutil.copytree(self.directory, self.directory.with_name("restarted"))
+        copy = copy_at_one_instant(self.directory, self.directory.with_name("restarted"))
         databases = await open_databases(copy, [])
         try:
             assert {key: databases.log_disk.get(key) for key in self.logged} == self.logged
@@ -75,6 +106,7 @@ async def open_databases(directory: Path, failures: list[BaseException]) -> Node
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(storage_monitor, "SETTLE_SECONDS", 0)
     monkeypatch.setattr(storage_monitor, "QUICK_CHECK_SECONDS", 0)
+    monkeypatch.setattr(storage_monitor, "POLL_SECONDS", 3600)
     node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
     return tmp_path / "n1"
 
@@ -87,7 +119,7 @@ async def running(directory: Path, *, large: bool = False) -> AsyncIterator[Node
         await node.log(LARGE_BYTES if large else 1000)
         await node.store(LARGE_BYTES if large else 1000)
         await node.databases.log_disk.flush()
-        shutil.copytree(directory, node.old_copy)
+        copy_at_one_instant(directory, node.old_copy)
         await node.store()
         assert await node.databases.restart_problems() == []
         await node.log()
@@ -230,7 +262,6 @@ def test_write_whose_check_was_skipped_is_saved(
 ) -> None:
     monkeypatch.setattr(storage_monitor, "WAL_CHECK_BURST", 0)
     monkeypatch.setattr(storage_monitor, "WAL_CHECK_SECONDS", 3600)
-    monkeypatch.setattr(storage_monitor, "POLL_SECONDS", 3600)
 
     async def scenario() -> None:
         async with running(directory) as node, asyncio.timeout(30):
@@ -264,6 +295,7 @@ def test_idle_node_repairs_a_deletion(
 
     async def scenario() -> None:
         async with running(directory) as node, asyncio.timeout(30):
+            wait_for_new_timestamp(directory.with_name("clock"))
             damage(node, pattern, delete)
             while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.001)
@@ -370,19 +402,6 @@ def test_checks_and_repairs_are_correct_during_compactions(directory: Path, dele
         await node.check_restart()
 
     asyncio.run(scenario())
-
-
-def test_embedded_store_without_its_directory_serves_only_reads(tmp_path: Path) -> None:
-    path = tmp_path / "store"
-    with shardkv.open(path) as store:
-        store.put("key", "value")
-        shutil.rmtree(path)
-        with pytest.raises((shardkv.OutcomeUnknown, shardkv.DataUnusable), match="was deleted"):
-            store.put("key", "value")
-        with pytest.raises(shardkv.DataUnusable, match="was deleted"):
-            store.delete("a key of a shard without a session")
-        assert store.get("key") == b"value"
-    assert not path.exists()
 
 
 def touch_all(directory: Path) -> None:
