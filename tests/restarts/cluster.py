@@ -247,7 +247,7 @@ class SecureCluster:
                 self.cli("ctl", "transfer", str(gid), node.name)
             return not others
 
-        assert any(leads_every_group() for _ in range(6)), f"{node.name} cannot become the leader"
+        wait_for(leads_every_group, f"{node.name} leading every group", pause=0.1)
 
     def accepts_secret(self, node: Node, secret: bytes) -> bool:
         """Return whether a node runs an operator's command for a caller with only this secret."""

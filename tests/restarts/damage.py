@@ -74,7 +74,13 @@ def change_files(kind: str, change: Change, cluster: SecureCluster, node: Node) 
     assert paths, f"{node.name} has no {kind}"
     undo = _saved(*paths) if kind in OPERATOR_FILES else None
     for path in paths:
-        change(path)
+        try:
+            change(path)
+        except FileNotFoundError:
+            if path.exists():
+                raise
+            # A flush or compaction has just removed it, so this loop visits its successor too.
+            paths += set(node.data.glob(kind)) - set(paths)
     # A word such as "data" or "nodes" counts only as part of a path.
     names = [
         f"/{path.name}" if path.name.isalpha() and "/" not in kind else path.name for path in paths

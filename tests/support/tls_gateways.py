@@ -38,6 +38,8 @@ class TlsGateway(NamedTuple):
 
     def user(self, name: str, *rights: str) -> Any:
         token = add_user(self.cluster, name, *rights, **variables(self.files)).read_text().strip()
+        with self.client(username=name, password=token) as first:
+            wait_until_loaded(first, "PING")  # The gateway keeps the account open for a minute.
         return self.client(username=name, password=token, protocol=3)
 
     def operate(self, *words: str, stdin: bytes = b"") -> None:
@@ -66,6 +68,23 @@ def answers(client: Any, *words: str) -> bool:
     return True
 
 
+def wait_until_loaded(client: Any, *words: str) -> None:
+    """Repeat a command while the reply is `LOADING`, and raise any other error.
+
+    For a user's first login, the gateway connects to the cluster. It replies `LOADING` if a stall
+    of the machine makes that attempt time out.
+    """
+
+    def is_loaded() -> bool:
+        try:
+            client.execute_command(*words)
+        except BusyLoadingError:
+            return False
+        return True
+
+    wait_for(is_loaded, "the end of LOADING")
+
+
 @pytest.fixture(scope="module")
 def tls_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsGateway]:
     """Start the gateway before the cluster, which initially has no authentication."""
@@ -80,7 +99,7 @@ def tls_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsGateway
             wait_for(lambda: answers(early, "SET", "billing/7", "secret"), "the end of LOADING")
             for shown in ({}, {"password": "any at all, in an open cluster"}):
                 with door.client(**shown) as stranger, pytest.raises(AuthenticationError):
-                    stranger.get("billing/7")
+                    wait_until_loaded(stranger, "GET", "billing/7")
 
             protect(cluster, **variables(files))
             wait_for(lambda: not answers(early, "PING"), "the end of who showed nothing")
