@@ -74,16 +74,18 @@ class Experiment:
         light.run("start_light")
         usage, began = Usage(deployment.pids, time.monotonic), time.monotonic()
         self._deadline = began + self._options.step_seconds
-        with (
-            repeating([usage.sample], MEMORY_INTERVAL_SECONDS),
-            _recording_failure(result),
-            self._writing() if name in STEPS_WITH_WRITES else contextlib.nullcontext(),
-        ):
-            result.update(action())
+        with repeating([usage.sample], MEMORY_INTERVAL_SECONDS):
+            if name in STEPS_WITH_WRITES:
+                loader.run("start_writes", self._options.write_rate * 1e6)
+            with _recording_failure(result):
+                result.update(action())
             result.setdefault("seconds", time.monotonic() - began)
+            # Not in a `finally`: Ctrl-C also ends the loader, whose failure would hide it.
+            if name in STEPS_WITH_WRITES:
+                with _recording_failure(result):
+                    loader.run("stop", "writes")
         usage.sample()
         result["total_seconds"] = time.monotonic() - began
-        result.setdefault("seconds", result["total_seconds"])
         counters = light.run("stop", "light") | loader.run("take_counters")
         gigabyte_times = counters.pop("gigabyte_times")
         if name == "load":
@@ -94,14 +96,6 @@ class Experiment:
         result["loader_cpu_seconds"] = cpu_seconds(loader.pid) - loader_cpu
         result.update(counters | usage.totals())
         self._check_nodes()
-
-    @contextlib.contextmanager
-    def _writing(self) -> Iterator[None]:
-        self._deployment.loader.run("start_writes", self._options.write_rate * 1e6)
-        try:
-            yield
-        finally:
-            self._deployment.loader.run("stop", "writes")
 
     def _load(self) -> Result:
         return self._write_all(is_shuffled=False)

@@ -59,8 +59,8 @@ STEP_TEXTS: Final = {
 }
 SIZING: Final = """\
 The table gives seconds per gigabyte of values, in a cluster whose three nodes each start with all
-of the data. The times include fixed costs, such as starting a process, so small runs overstate
-them. A restart depends on the data size only if the follower needs a snapshot, and otherwise on the
+of the data. The times include fixed costs, such as starting a process, which weigh more in small
+runs. A restart depends on the data size only if the follower needs a snapshot, and otherwise on the
 writes that it missed. A backup's default `--rate` and the default
 [move budget](operations.md#speed-up-a-move) are lower than those used here.
 """

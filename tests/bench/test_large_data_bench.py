@@ -2,7 +2,9 @@
 
 import base64
 import json
+import os
 import shutil
+import signal
 import sys
 from pathlib import Path
 
@@ -70,6 +72,20 @@ def test_a_failed_step_is_recorded_and_the_later_steps_still_run(tmp_path, monke
     assert steps["read"]["bytes"] == 2_000_000
     assert "delete: injected" in report.page({**published, "large-data": found})
     assert report.published() == published
+
+
+def test_an_interrupt_ends_the_run_and_keeps_the_finished_steps(tmp_path, monkeypatch):
+    def interrupt(experiment):
+        os.kill(experiment._deployment.loader.pid, signal.SIGTERM)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Experiment, "_delete", interrupt)
+    out = tmp_path / "results.json"
+
+    with pytest.raises(KeyboardInterrupt):
+        main([*SMALL, "--systems", "embedded", "--steps", "delete", "read", "--out", str(out)])
+
+    assert list(json.loads(out.read_text())["runs"][0]["steps"]) == ["load"]
 
 
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
