@@ -153,6 +153,8 @@ class ReplicaReads:
 
 SCAN_BYTES_MAX: Final = 4 * MIB
 """Maximum number of bytes scanned for one response."""
+_PROBE_BYTES: Final = MIB // 8
+"""After reading this much, a listing estimates how many of its values fit in a page."""
 _SPARE_ROWS: Final = 1
 """Rows read at first from each shard beyond its even share of a page."""
 _KEY: Final = itemgetter(0)
@@ -294,8 +296,8 @@ class SmallestKeys:
         self._last: dict[int, bytes] = {}  # the last key read from each span that has rows
         self._unfinished: set[int] = set()  # the spans that were read, but not to their end
         self._through = b""  # the last key of the page
-        rows_per_span = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
-        self._spans_read = self._read(range(len(spans)), spans, rows_per_span)
+        self._spans_read = 0
+        self._read_further_spans(rows_max, min(_PROBE_BYTES, SCAN_BYTES_MAX))
 
     def has_more(self, at: int) -> bool | None:
         """Return whether a span may have more rows, or None if it was not read at all."""
@@ -306,6 +308,8 @@ class SmallestKeys:
     def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
         rows, last, rows_per_span = self._rows, self._last, 1
+        if self._spans_read < len(self._spans):
+            self._finish_first_pass(rows_max, bytes_max, values)
         while True:
             rows.sort(key=_KEY)
             count = min(len(rows), rows_max)
@@ -325,11 +329,9 @@ class SmallestKeys:
             if self._bytes_left <= 0:  # The page must end before the first unread row.
                 count = min(count, bisect_right(rows, min(last[at] for at in behind), key=_KEY))
                 break
-            spans = [(self._spans[at], last[at] + b"\0") for at in behind]
             rows_per_span = min(4 * rows_per_span, rows_max)
-            self._read(
-                behind, [(lo[: self._skip] + key, hi) for (lo, hi), key in spans], rows_per_span
-            )
+            ranges = [self._rest_of(at) for at in behind]
+            self._read(behind, ranges, rows_per_span, self._bytes_left)
         del rows[count:]
         self._through = rows[-1][0] if rows else b""
         found = [row[VERSION_BYTES:] for _, row in rows] if values else repeat(None)
@@ -337,9 +339,37 @@ class SmallestKeys:
             ListEntry, zip(map(_KEY, rows), row_versions(rows), found, strict=False)
         )
 
-    def _read(self, indexes: Sequence[int], ranges: Sequence[Range], rows_max: int) -> int:
-        """Read a range of each of these spans. Return how many fitted in the scan budget."""
-        found = heads(self._reader, ranges, rows_max, self._bytes_left, self._skip)
+    def _finish_first_pass(self, rows_max: int, bytes_max: int, values: bool) -> None:
+        """Continue after `_PROBE_BYTES`, with fewer rows per span if the values fill the page."""
+        fitting = bytes_max * len(self._rows) // (SCAN_BYTES_MAX - self._bytes_left)
+        if values and fitting >= len(self._spans):
+            rows_max = min(rows_max, fitting)
+        else:  # The scan budget may end in this pass, so complete the interrupted span first.
+            at = self._spans_read - 1
+            self._read([at], [self._rest_of(at)], self._share(rows_max), self._bytes_left)
+        self._read_further_spans(rows_max, self._bytes_left)
+
+    def _share(self, page_rows: int) -> int:
+        """Return the number of rows to read from each span at first."""
+        return _SPARE_ROWS + ceil(page_rows / max(len(self._spans), 1))
+
+    def _rest_of(self, at: int) -> Range:
+        lo, hi = self._spans[at]
+        return lo[: self._skip] + self._last[at] + b"\0", hi
+
+    def _read_further_spans(self, page_rows: int, bytes_max: int) -> None:
+        """Read each unread span's share of a page with this many rows."""
+        first, count = self._spans_read, len(self._spans)
+        rows_per_span = self._share(page_rows)
+        self._spans_read += self._read(
+            range(first, count), self._spans[first:], rows_per_span, bytes_max
+        )
+
+    def _read(
+        self, indexes: Sequence[int], ranges: Sequence[Range], rows_max: int, bytes_max: int
+    ) -> int:
+        """Read a range of each of these spans. Return how many fitted in `bytes_max`."""
+        found = heads(self._reader, ranges, rows_max, bytes_max, self._skip)
         self._unfinished.difference_update(indexes[: len(found)])
         for at, (rows, is_complete, size) in zip(indexes, found, strict=False):
             if rows:

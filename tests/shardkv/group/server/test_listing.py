@@ -85,6 +85,23 @@ def test_every_shard_with_remaining_rows_reports_more(seed: int) -> None:
         assert least.has_more(shard) or not list(rest)
 
 
+@pytest.mark.parametrize("values", [True, False])
+@pytest.mark.parametrize("seed", range(10))
+def test_page_of_large_values_is_complete_and_reads_little_more(seed: int, values: bool) -> None:
+    rng = Random(seed)
+    store = Store(keys(rng, 600), rng, value_bytes=8000)
+    least = store.least(1000)
+
+    taken = least.take_page(1000, 400_000, values)
+
+    assert [row.key for row in taken] == [row.key for row in store.all[: len(taken)]]
+    if values:
+        assert len(taken) > 80
+        assert server_lists.SCAN_BYTES_MAX - least._bytes_left < 2.5 * 400_000
+    else:
+        assert len(taken) == 600
+
+
 def test_one_shard_can_fill_a_whole_page() -> None:
     """The shard has far more than its share of rows, so it is read again until the page is full."""
     store = Store([], Random(1))
