@@ -147,6 +147,7 @@ QUIET_ROWS: Final = 1000
 """If at most this many rows were written in `QUIET_SECONDS`, the compactions that `DB.get` triggers
 are worth their cost. At that rate, new rows fill a table only every 15 minutes.
 """
+GROWTH_BYTES: Final = MIB
 DIRECTORY_POLL_SECONDS: Final = 0.1
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
@@ -253,6 +254,9 @@ class LevelDB:
         """Called once, when a batch from `write` is first stored while large-value files exist."""
         self.on_large_batch: Callable[[], object] | None = None
         """Called after each batch, once one has been large enough for a batch file."""
+        self.on_growth: Callable[[], object] | None = None
+        """Called after a batch if `GROWTH_BYTES` were written since the last call."""
+        self._growth_at = GROWTH_BYTES
         self.syncs: Final = Histogram()
         """The latency of synced batches."""
         self.buffer_reads = self.table_reads = 0
@@ -266,6 +270,7 @@ class LevelDB:
                 spare_bytes=lambda: self.space.spare_bytes(),
                 submit=lambda job, done: self._worker.submit(lambda: self._guard(job), done),
                 can_run=lambda: not self._reclaimer.is_closing and self.can_create_files(),
+                has_snapshots=lambda: self._reclaimer.snapshots > 0,
                 release_files=self._release_files,
             )
         )
@@ -572,15 +577,14 @@ class LevelDB:
     def snapshot(self) -> "LevelDBSnapshot":
         self._submit_buffer()
         self._reclaimer.snapshots += 1
+        snapshot = self._db.snapshot()
         view = self._large.open_view()
 
         def on_close() -> None:
             self._reclaimer.snapshots -= 1
             self._large.close_view(view)
 
-        return LevelDBSnapshot(
-            self._db.snapshot(), self._buffer.batches, self._fail, on_close, self._large
-        )
+        return LevelDBSnapshot(snapshot, self._buffer.batches, self._fail, on_close, self._large)
 
     # Writing
 
@@ -627,11 +631,18 @@ class LevelDB:
     def reclaim(self) -> None:
         """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
         self._reclaimer.reclaim()
-        if self._large.used:
+        self.reclaim_files()
+
+    def reclaim_files(self) -> None:
+        """Take a step toward freeing the dead space of value files on a nearly full disk."""
+        if self._large.used and not self.space.is_exhausted():
             self._submit_buffer()  # Deletes free a file only once they reach the writer thread.
-        if not self._reclaimer.snapshots:
             self._rewriter.on_low_space()
-        self._flush_obsolete_files(1)
+            self._worker.submit(lambda: None, lambda _: self._flush_if_it_fits())
+
+    def _flush_if_it_fits(self) -> None:
+        if not self._reclaimer.is_closing and not self.space.is_exhausted():
+            self._flush_obsolete_files(1)
 
     async def flush(self) -> None:
         """Wait until all earlier writes are stored in tables.
@@ -817,6 +828,8 @@ class LevelDB:
         return future
 
     def _flush_memtable(self) -> None:
+        if not self._uses_sync:
+            self._rewriter.before_flush()
         # `compact_range` flushes the memtable for any range, and then compacts the tables in the
         # range, which is empty here. It does not report errors. If a table could not be written,
         # LevelDB stores the error and raises it on the next write. If the next WAL file could not
@@ -861,6 +874,10 @@ class LevelDB:
     # Batch files
 
     def _after_batch(self) -> None:
+        written = self.space.written + self._large.written_bytes
+        if written >= self._growth_at and self.on_growth is not None:
+            self._growth_at = written + GROWTH_BYTES
+            self.on_growth()
         if self._large.wants_batch_files and self.on_large_batch is not None:
             self.on_large_batch()
         if self._large.batch_files.files:
@@ -877,7 +894,11 @@ class LevelDB:
 
     def _release_files(self) -> None:
         self._remove_obsolete_files()
-        if not self._uses_sync:
+        if self._uses_sync:
+            return
+        if self._rewriter.is_space_short:
+            self._flush_if_it_fits()
+        else:
             self._flush_obsolete_files(DEAD_BYTES_MAX)
 
     def _remove_obsolete_files(self) -> None:

@@ -114,6 +114,13 @@ class DatabaseSpace:
         buffered = 2 * self._parts.buffered()  # once in the WAL, once in a table
         return self._free_bytes() - buffered - FLUSH_SPARE_BYTES
 
+    def is_exhausted(self) -> bool:
+        """Return whether a flush cannot fit even without a margin, or the directory is unusable."""
+        try:
+            return self._free_bytes() <= self._parts.buffered()
+        except OSError:  # `integrity/` reports it.
+            return True
+
     async def check_free_space(self) -> None:
         """Check that `drain_buffer` and a flush fit on the disk. A failed write ends the process.
 
@@ -252,7 +259,7 @@ class DatabaseSpace:
         parts, count = self._parts, len(files)
         self._check_directory()
         self._check_snapshots()
-        step = partial(parts.rewriter.step, files, keep_full_files=True)
+        step = partial(parts.rewriter.step, files, keep_full_files=not parts.large.is_compressed)
         freed = await self._run(parts.writer, step)
         if len(files) == count and (parts.large.dead_bytes or parts.large.is_removing):
             await self.check_free_space()

@@ -143,6 +143,13 @@ class DiskSpace:
             self.space = self._read_usage()
         return self.space.free, self.space.total
 
+    def check_after_writes(self) -> None:
+        """Check the watermark early. A bulk load can use all space below it within a second."""
+        if self.has_disk_space:
+            self.measure()
+            if min(self.space.percent, self.space.inode_percent) < self._percent_min:
+                self.check()
+
     def check(self) -> None:
         """Check the free space now."""
         try:

@@ -10,13 +10,14 @@ A cluster node uses a percentage watermark instead (`disk_space.py`), because th
 serving.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from raft.disk.large_values.references import BATCH_SUFFIX, DIRECTORY
-from shardkv.datadir.disk_space import DiskUsage
+from shardkv.datadir.disk_space import CHECK_SECONDS, DiskUsage
 from shardkv.limits import MIB
 
 CACHE_SECONDS: Final = 0.05
@@ -38,14 +39,21 @@ class ReopenReserve:
         directory: The store's directory.
         read_usage: Returns the current usage of the volume. If it fails, the last result is kept.
         clock: Returns monotonic time in seconds.
+        on_low_space: Called once per second from a rejected write until there is enough space.
     """
 
     def __init__(
-        self, directory: Path, read_usage: Callable[[], DiskUsage], clock: Callable[[], float]
+        self,
+        directory: Path,
+        read_usage: Callable[[], DiskUsage],
+        clock: Callable[[], float],
+        on_low_space: Callable[[], None] | None = None,
     ) -> None:
         self._directory, self._read_usage, self._clock = directory, read_usage, clock
         self._has_disk_space = True
         self._cached_until = clock()
+        self._on_low_space = on_low_space
+        self._timer: asyncio.TimerHandle | None = None
 
     def __call__(self) -> bool:
         now = self._clock()
@@ -56,7 +64,20 @@ class ReopenReserve:
                 usage = self._read_usage()
                 has_bytes = usage.free >= AMPLE_BYTES or usage.free >= self._needed()
                 self._has_disk_space = has_bytes and usage.has_inodes(RESERVED_INODES)
+        if not self._has_disk_space and self._timer is None and self._on_low_space is not None:
+            self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check_again)
         return self._has_disk_space
+
+    def close(self) -> None:
+        """Stop calling `on_low_space`."""
+        self._on_low_space = None
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check_again(self) -> None:
+        self._timer = None
+        if not self() and self._on_low_space is not None:
+            self._on_low_space()
 
     def _needed(self) -> int:
         """Return the bytes needed to flush the WALs, compact once and finish pending writes."""

@@ -246,7 +246,10 @@ async def _open_locked(
             promotion.check_sole_member(directory, databases.log_store)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
-            has_disk_space = ReopenReserve(directory, lambda: disk_usage(directory), clock)
+            has_disk_space = ReopenReserve(
+                directory, lambda: disk_usage(directory), clock, databases.data_disk.reclaim_files
+            )
+            closing.callback(has_disk_space.close)
             storage = _Storage(
                 identity,
                 databases.log_store,

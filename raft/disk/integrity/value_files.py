@@ -6,6 +6,7 @@ restored only while the other database has a hard link to it, and a batch file w
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -87,14 +88,14 @@ class ValueFiles:
         number, path = file.number, self._large.file_path(file.number)
         if status is not None:
             seen, is_intact = self._verdicts.get(number, (None, False))
-            if seen != fingerprint(status) or (is_intact and file.is_damaged):
+            if seen != fingerprint(status) or file.is_damaged:
                 try:
                     is_intact = batch_format.is_intact(path.read_bytes(), file.catalog)
                 except FileNotFoundError:
                     return self._inspect_batch_file(file, None)
                 self._verdicts[number] = fingerprint(status), is_intact
-                if is_intact:  # The descriptor may belong to a damaged file that was replaced.
-                    self._large.open_files.forget(number)
+                if is_intact:
+                    self._reopen(number)
             if is_intact:
                 file.is_damaged = False
                 return []
@@ -102,6 +103,16 @@ class ValueFiles:
             return []
         cause = MISSING if status is None else MODIFIED
         return [Damage(path, cause, partial(self._restore_batch_file, file))]
+
+    def _reopen(self, number: int) -> None:
+        """Replace a cached descriptor, which may belong to a file that was damaged or deleted."""
+        open_files = self._large.open_files
+        if open_files.get(number) is not None:
+            open_files.forget(number)
+            with suppress(FileNotFoundError):  # If it is needed, the next inspection reports that.
+                open_files.open(number, self._large.file_name(number))
+            if number not in self._large.needed:  # Its deletion may have missed the descriptor.
+                open_files.forget(number)
 
     def _restore_batch_file(self, file: BatchFile) -> None:
         opened = self._large.open_files.get(file.number)

@@ -85,6 +85,12 @@ class BatchIndex:
         if file.dead_bytes == file.size:
             self._empty[file.number] = file
 
+    def revive(self, file: BatchFile, key: bytes, size: int) -> None:
+        """If a file has no live sample, let the live value of `key` stand for `size` bytes."""
+        if self._empty.pop(file.number, None) is not None:
+            self.samples[key] = file, size
+            self._count_dead(file, -size)
+
     def remove(self, file: BatchFile) -> None:
         """Remove a file, all of whose keys have been discarded."""
         del self.files[file.number], self._empty[file.number]
@@ -102,13 +108,17 @@ class BatchIndex:
     def _is_fragmented(self) -> bool:
         return len(self._small) > SMALL_FILES_MAX
 
+    def empty(self) -> list[BatchFile]:
+        """Return the files whose samples are all dead."""
+        return _undamaged(self._empty.values())
+
     def urgent(self, *, merge: bool) -> list[BatchFile]:
         """Return the files that should not wait for the periodic check.
 
         Args:
             merge: Whether small files live long enough to be worth merging.
         """
-        chosen = _undamaged(self._empty.values())
+        chosen = self.empty()
         if not chosen and self._is_mostly_dead():
             chosen = self.deadest(URGENT_DEAD_SHARE)
         if not chosen and merge:

@@ -109,6 +109,7 @@ class LargeValues:
         self.batch_threshold = min(options.batch_value_bytes, self.threshold)
         """The minimum size of a value in a batch file."""
         self._batch_file_bytes = maxsize if options.compression else options.batch_file_bytes
+        self.is_compressed = options.compression is not None
         self.allows_batch_files = False
         """Set this once a durable format marker keeps older versions from opening the database."""
         self.wants_batch_files = False
@@ -116,6 +117,8 @@ class LargeValues:
         self.batch_files = BatchIndex()
         self.unflushed_bytes = 0
         """The size of the values written to batch files since `mark_durable`."""
+        self.written_bytes = 0
+        """The size of all values written to files since the database was opened."""
         self.open_files = OpenFiles(options.open_batch_files_max)
         self.files_by_key: dict[bytes, tuple[int, int]] = {}
         """The file number and value size for each key whose value has its own file."""
@@ -143,9 +146,9 @@ class LargeValues:
         self._is_directory_dirty = False  # whether the directory needs an fsync
         self._is_parent_dirty = True  # An earlier process may have died before it synced this.
         self._deletable: deque[int] = deque()  # obsolete files that no crash can make live again
-        self._views: dict[int, None] = {}  # open views, oldest first
+        self._views: dict[int, int] = {}  # `_next` at the opening of each view, oldest first
         self._last_view = 0
-        self._waiting: deque[tuple[int, list[int]]] = deque()  # (last view opened, files to delete)
+        self._waiting: dict[int, list[int]] = {}  # by the newest view that may need the files
         self._loop: asyncio.AbstractEventLoop | None = None  # set once files are waiting
         self._removals: SimpleQueue[list[int] | None] = SimpleQueue()
         self._remover: Thread | None = None
@@ -175,6 +178,7 @@ class LargeValues:
         if begin is None:
             begin, head = 0, b""
             self._write(file, value)
+            self.written_bytes += len(value)
         else:
             head = value[:HEAD_BYTES]
         self._is_directory_dirty = True
@@ -198,6 +202,7 @@ class LargeValues:
             self.wants_batch_files = True
             if self.allows_batch_files and self._put_batch_file(rows, put):
                 self.unflushed_bytes += size
+                self.written_bytes += size
                 return len(rows) * HEAD_AT
         for key, value in rows.items():
             put(key, value)
@@ -219,7 +224,9 @@ class LargeValues:
         with open(file.descriptor, "wb", buffering=MIB, closefd=False) as stream:
             stream.writelines(pieces)
         sync_file(file.descriptor)
-        self._is_directory_dirty = True
+        if not self._sync_new_entry():
+            self._make_obsolete(number, location.begin)
+            return False
         for key, begin, end, checksum in catalog.locations():
             put(key, REFERENCE_PREFIX + LOCATION.pack(number, begin, end - begin, checksum))
         put(BATCH_INDEX_PREFIX + _NUMBER.pack(number), location.encode())
@@ -228,6 +235,22 @@ class LargeValues:
         self._count_catalog(catalog, 1)
         self.needed[number] = file_checks.fingerprint(os.fstat(file.descriptor))
         self.open_files.add(number, file)
+        return True
+
+    def _sync_new_entry(self) -> bool:
+        """Call `sync` for a new batch file. Return False if the directory cannot be opened.
+
+        The file may have taken the last descriptor, or the directory may have been deleted.
+        """
+        was_dirty, self._is_directory_dirty = self._is_directory_dirty, True
+        try:
+            self.sync()
+        except OSError as error:
+            if error.filename is None:  # An fsync has failed, which is never retried.
+                raise
+            log.debug("storing a batch in LevelDB, because its file cannot be synced: %s", error)
+            self._is_directory_dirty = was_dirty
+            return False
         return True
 
     def retire(self, retired: RetiredFile, delete: Delete) -> None:
@@ -322,9 +345,13 @@ class LargeValues:
         return sum(size for prefix, size in sizes.items() if first <= prefix < hi)
 
     def open_view(self) -> int:
-        """Open a view, which keeps the files of all current rows until it is closed."""
+        """Open a view, which keeps the files of all current rows until it is closed.
+
+        Call this after taking LevelDB's snapshot or iterator, in the same event loop callback. The
+        view does not keep later files, so overwrites during a long backup cannot fill the disk.
+        """
         self._last_view += 1
-        self._views[self._last_view] = None
+        self._views[self._last_view] = self._next
         return self._last_view
 
     def close_view(self, view: int) -> None:
@@ -343,7 +370,7 @@ class LargeValues:
         if self._deletable:
             files = [self._deletable.popleft() for _ in range(len(self._deletable))]
             self._loop = asyncio.get_running_loop()
-            self._waiting.append((self._last_view, files))  # first, for `close_view` to see
+            self._waiting[self._last_view + 1] = files  # No open view has this number.
             self._remove_unneeded()
 
     @property
@@ -352,9 +379,22 @@ class LargeValues:
         return self._removals_done < self._removals_started
 
     def _remove_unneeded(self) -> None:
-        oldest = next(iter(tuple(self._views)), self._last_view + 1)
-        while self._waiting and self._waiting[0][0] < oldest:
-            self._queue_removal(self._waiting.popleft()[1])
+        """Pass the files of each closed view to the next older one, or delete them.
+
+        `_waiting` is never empty in between, so a concurrent `close_view` schedules another call.
+        """
+        views = self._views.copy()
+        for closed in self._waiting.keys() - views.keys():
+            older = max((view for view in views if view < closed), default=0)
+            unneeded = []
+            for number in self._waiting[closed]:
+                if older and number % BATCH_FLAG < views[older]:
+                    self._waiting.setdefault(older, []).append(number)
+                else:
+                    unneeded.append(number)
+            del self._waiting[closed]
+            if unneeded:
+                self._queue_removal(unneeded)
 
     def close(self) -> None:
         """Wait for pending file deletions.
