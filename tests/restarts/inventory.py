@@ -18,7 +18,11 @@ def _in_databases(*patterns: str) -> tuple[str, ...]:
 FILE_SETTINGS: Final = tuple(
     field.name for field in fields(NodeConfig) if Path in (field.type, *get_args(field.type))
 )
-DATABASE_FILES: Final = _in_databases("*.log", "*.ldb", "MANIFEST-*", "CURRENT", "large/*")
+BATCH_FILES: Final = _in_databases("large/*.batch")
+DATABASE_FILES: Final = (
+    *_in_databases("*.log", "*.ldb", "MANIFEST-*", "CURRENT", "large/*"),
+    *BATCH_FILES,
+)
 DIRECTORIES: Final = ("log", "data", *_in_databases("large"))
 STATE_FILES: Final = ("node.yaml", "promise-a", "promise-b", "access", "shards", "LOCK")
 SECRET_FILE: Final = "node.secret"

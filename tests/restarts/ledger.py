@@ -1,6 +1,8 @@
 """Writes to a cluster, remembers what it acknowledged, and reads that back from one node."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from random import Random
 from typing import Final
 from zlib import crc32
@@ -12,6 +14,7 @@ from tests.support.timeouts import Stopwatch, WaitTimeout
 
 SMALL_KEYS: Final = 500
 LARGE_KEYS: Final = 8
+BATCH_KEYS: Final = 16
 
 
 class Ledger:
@@ -29,6 +32,15 @@ class Ledger:
         large = Random(self.rounds).randbytes(LARGE_BYTES + 1)
         self._put(node, f"small-{self.rounds % SMALL_KEYS}", b"%d" % self.rounds)
         self._put(node, f"large-{self.rounds % LARGE_KEYS}", large)
+
+    def write_batch(self, node: Node) -> None:
+        """Write values concurrently, so that they share a file. Some earlier ones stay live."""
+        self.rounds += 1
+        rng = Random(self.rounds)
+        keys = [f"large-shared-{key}" for key in rng.sample(range(BATCH_KEYS), BATCH_KEYS // 2)]
+        values = [rng.randbytes(LARGE_BYTES * 3 // 4) for _ in keys]
+        with ThreadPoolExecutor(len(keys)) as threads:
+            list(threads.map(partial(self._put, node), keys, values))
 
     def _put(self, node: Node, key: str, value: bytes) -> None:
         watch = Stopwatch()

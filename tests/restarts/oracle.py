@@ -33,6 +33,8 @@ class Oracle:
 
     def populate(self, node: Node, kinds: tuple[str, ...]) -> None:
         """Make a node create these kinds of files."""
+        batch_kinds = tuple(kind for kind in kinds if kind in inventory.BATCH_FILES)
+        kinds = tuple(kind for kind in kinds if kind not in batch_kinds)
         self._ledger.write(node)
         if inventory.absent_kinds(node.data, kinds):
             self.cluster.run("ctl", "compact", node.name)
@@ -41,6 +43,13 @@ class Oracle:
             self.cluster.restart(node)
             self._ledger.write(node)
         wait_for(lambda: not inventory.absent_kinds(node.data, kinds), f"the files {kinds}")
+        if batch_kinds:
+            wait_for(partial(self._write_batch_files, node, batch_kinds), "the batch files")
+
+    def _write_batch_files(self, node: Node, kinds: tuple[str, ...]) -> bool:
+        """Write a batch, and return whether the node has these kinds of files."""
+        self._ledger.write_batch(node)
+        return not inventory.absent_kinds(node.data, kinds)
 
     def check(self, case: Case) -> None:
         cluster = self.cluster

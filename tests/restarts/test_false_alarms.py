@@ -66,7 +66,10 @@ def maintenance(cluster: SecureCluster) -> Iterator[None]:
 
 
 def write(cluster: SecureCluster, ledger: Ledger) -> None:
-    ledger.write(cluster.nodes[ledger.rounds % len(cluster.nodes)])
+    node = cluster.nodes[ledger.rounds % len(cluster.nodes)]
+    if ledger.rounds % 10 == 0:
+        ledger.write_batch(node)
+    ledger.write(node)
     assert not ledger.failures
 
 
