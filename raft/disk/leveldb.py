@@ -44,8 +44,6 @@ from pathlib import Path
 from time import perf_counter, thread_time
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from labrpc.system.durability import sync_directory
-from raft import file_checks
 from raft.disk.compaction_debt import DebtMeter
 from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values.links import RecentValueFiles
@@ -67,17 +65,18 @@ from raft.disk.leveldb_batches import fill_batch
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_files import (
     INFO_LOG,
-    LOCK_FILE,
-    allow_info_log_rotation,
-    is_database_file,
-    lock_directory,
-    lock_file,
     rotate_info_log,
     set_wal_aside,
     truncate_torn_tail,
 )
+from raft.disk.leveldb_opening import (
+    check_existing_directory,
+    finish_opening,
+    locking,
+    open_database,
+    prepare_new_directory,
+)
 from raft.disk.leveldb_options import (
-    COMPRESSED_CACHE_BYTES,
     DATA_OPTIONS,
     LOG_OPTIONS,
     MIB,
@@ -87,8 +86,6 @@ from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import (
     KEYSPACE_END,
     LevelDBSnapshot,
-    find_references,
-    index_rows,
     read_head,
     rows_between,
     rows_from,
@@ -100,20 +97,18 @@ from raft.disk.process import (
     abort_process,
     error_text,
     lower_thread_priority,
-    open_files_hint,
     release_lock,
     to_storage_error,
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows
-from raft.disk.records import REJOIN_ADVICE
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
-from raft.errors import DataUnusable, StorageFailed, Unavailable
+from raft.errors import StorageFailed, Unavailable
 from raft.histogram import Histogram
 from raft.ports import LazyWrite, Write
 
 if TYPE_CHECKING:
-    from raft.disk.leveldb_binding import DB, RawIterator
+    from raft.disk.leveldb_binding import RawIterator
 
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
@@ -152,40 +147,6 @@ DIRECTORY_POLL_SECONDS: Final = 0.1
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
 
-def _open_database(path: Path, options: LevelDBOptions, create: bool) -> "DB":
-    return binding().open_database(
-        os.fspath(path),
-        create_if_missing=create,
-        error_if_exists=create,
-        paranoid_checks=True,
-        write_buffer_size=options.write_buffer_bytes,
-        max_open_files=options.open_files_max,
-        lru_cache_size=COMPRESSED_CACHE_BYTES if options.compression else options.cache_bytes,
-        block_size=options.block_bytes,
-        max_file_size=options.file_bytes,
-        compression=options.compression,
-        bloom_filter_bits=options.bloom_filter_bits,
-    )
-
-
-def _finish_opening(
-    path: Path,
-    db: "DB",
-    options: LevelDBOptions,
-    source: RecentValueFiles | None,
-    sink: RecentValueFiles | None,
-) -> LargeValues:
-    """Return the value files of a database that has just been opened, or close it and raise."""
-    try:
-        sync_directory(path)  # LevelDB does not do this after renaming CURRENT
-        allow_info_log_rotation(path / INFO_LOG)
-        find = partial(find_references, db)
-        return LargeValues(path, index_rows(db, path), find, options, source=source, sink=sink)
-    except BaseException:
-        db.close()  # a retained exception would keep LevelDB's lock alive
-        raise
-
-
 class LevelDB:
     """A `raft.ports.Disk` backed by LevelDB. Use `open` or `create` to get an instance.
 
@@ -217,8 +178,8 @@ class LevelDB:
         """Returns a future that must be done before a written batch counts as durable, or None."""
         self.can_create_files: Callable[[], bool] = lambda: True
         """While this returns False, flushes wait and manual compactions are skipped."""
-        self._db = _open_database(path, options, create)
-        self._large = _finish_opening(path, self._db, options, source, sink)
+        self._db = open_database(path, options, create)
+        self._large = finish_opening(path, self._db, options, source, sink)
         self._shared_get: Callable[[bytes], bytes | None] | None
         self._shared_get = partial(self._db.get, verify_checksums=True)
         self._reader: RawIterator | None = None
@@ -313,17 +274,7 @@ class LevelDB:
             DataUnusable: The directory already contains data or cannot be created.
             DataInUse: The database is already open.
         """
-        try:
-            path.mkdir(parents=True, exist_ok=True)
-            sync_directory(path.parent)
-            existing = [file.name for file in sorted(path.iterdir()) if is_database_file(file)]
-        except OSError as error:
-            raise DataUnusable(f"{path}: cannot be created: {error_text(error)}") from error
-        if existing:
-            raise DataUnusable(
-                f"{path}: already contains a database ({existing[0]}); nothing was changed. Choose "
-                "an empty directory."
-            )
+        prepare_new_directory(path)
         return cls._lock_and_open(path, options, on_failure, create=True)
 
     @classmethod
@@ -348,19 +299,7 @@ class LevelDB:
             DataUnusable: The database is missing, unreadable or corrupt.
             DataInUse: The database is already open.
         """
-        try:
-            is_directory = file_checks.is_dir(path)
-            is_database = file_checks.is_file(path / "CURRENT")
-        except OSError as error:
-            raise DataUnusable(f"{error.filename}: cannot be read: {error.strerror}") from error
-        if not is_directory:
-            raise DataUnusable(f"{path}: not initialized; create the node first")
-        if not is_database:
-            raise DataUnusable(
-                f"{path / 'CURRENT'}: file is missing, so the directory is not a database or "
-                "is damaged. If the node was never initialized, do that first. Otherwise: "
-                f"{REJOIN_ADVICE}"
-            )
+        check_existing_directory(path)
         return cls._lock_and_open(
             path, options, on_failure, create=False, trust_log=trust_log, written=written
         )
@@ -376,11 +315,8 @@ class LevelDB:
         trust_log: bool = True,
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
-        binding()  # if it is missing, fail before locking or moving any file
-        locks = [lock_file(path / LOCK_FILE)]
         source, sink = (None, written) if trust_log else (written, None)
-        try:
-            locks.append(lock_directory(path))
+        with locking(path) as locks:
             if not trust_log:
                 set_wal_aside(path)
                 opened = cls(path, options, locks, on_failure, create, source, sink)
@@ -395,20 +331,6 @@ class LevelDB:
                     opened = cls(path, options, locks, on_failure, create, source, sink)
             opened._uses_sync = not create
             return opened
-        except (binding().Error, OSError) as error:
-            for lock in locks:
-                release_lock(lock)
-            reason = open_files_hint(error) or (
-                "Check free space and write permissions. If files are damaged or missing: "
-                f"{REJOIN_ADVICE}"
-            )
-            raise DataUnusable(
-                f"{path}: LevelDB cannot open the database: {error_text(error)}. {reason}"
-            ) from error
-        except BaseException:
-            for lock in locks:
-                release_lock(lock)
-            raise
 
     @property
     def has_large_values(self) -> bool:

@@ -6,6 +6,7 @@ import pytest
 
 import raft.disk.group_log
 import raft.disk.leveldb as leveldb
+import raft.disk.leveldb_opening as leveldb_opening
 import raft.disk.log_store
 from raft.core.leader import Leader
 from raft.core.raft import Raft
@@ -96,7 +97,7 @@ def leveldb_with(patch: Patch, **overrides: Any) -> None:
         return real(*args, **{**options, **overrides})
 
     shim = leveldb.binding()._replace(open_database=open_db)
-    patch.setattr(leveldb, "binding", lambda: shim)
+    patch.setattr(leveldb_opening, "binding", lambda: shim)
 
 
 def create_missing_database(patch: Patch) -> None:
@@ -131,7 +132,7 @@ def skip_checksums(patch: Patch) -> None:
             return call
 
     shim = leveldb.binding()._replace(open_database=Unverified)
-    patch.setattr(leveldb, "binding", lambda: shim)
+    patch.setattr(leveldb_opening, "binding", lambda: shim)
 
 
 def forget_tombstones(patch: Patch) -> None:
