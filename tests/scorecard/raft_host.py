@@ -11,7 +11,7 @@ import raft.disk.log_store
 from raft.core.leader import Leader
 from raft.core.raft import Raft
 from raft.disk.log_store import LogStore
-from raft.disk.write_buffer import Batch, WriteBuffer
+from raft.disk.write_buffer import WriteBuffer
 from raft.host.replica import Replica
 from raft.types import EntryKind, HardState, ReplicaId
 from tests.raft.test_safeguards import Safeguard
@@ -142,9 +142,10 @@ def forget_tombstones(patch: Patch) -> None:
 def write_batch_row_by_row(patch: Patch) -> None:
     write = leveldb.LevelDB._write_unsynced
 
-    def broken(self: leveldb.LevelDB, batch: Batch) -> None:
-        for key, value in batch.items():
-            write(self, Batch({key: value}))
+    def broken(self: leveldb.LevelDB, rows: Any, retired: Any = ()) -> None:
+        for row in rows:
+            write(self, [row])
+        write(self, [], retired)
 
     patch.setattr(leveldb.LevelDB, "_write_unsynced", broken)
 

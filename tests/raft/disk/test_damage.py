@@ -23,7 +23,7 @@ from tests.support.storage import G1, IDENTITY, ONE_VOTER, entry, entry_id, reco
 
 ENTRIES = 300
 FLUSHED = 200
-LONG = bytes(1000)
+LONG = b"x" * 1000
 
 
 def ignore(error: BaseException) -> None:

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -154,8 +154,8 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
         reclaimer = disk._reclaimer
         tell, tidy = disk._write_unsynced, reclaimer._start_compaction
 
-        def telling(batch: Batch) -> None:
-            tell(batch)
+        def telling(rows: Iterable[Write]) -> None:
+            tell(rows)
             order.append("told")
 
         def tidying(lo: bytes, hi: bytes) -> None:
@@ -568,9 +568,9 @@ def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
         told: list[dict[bytes, bytes | None]] = []
         tell = disk._write_unsynced
 
-        def telling(batch: Batch) -> None:
-            told.append(dict(batch.items()))
-            tell(batch)
+        def telling(rows: Iterable[Write]) -> None:
+            told.append(dict(rows))
+            tell(told[-1].items())
 
         disk._write_unsynced = telling  # type: ignore[method-assign]
         for number in range(1000):
@@ -823,13 +823,14 @@ def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path:
 
 
 class Counted(LevelDB):
-    """Counts the batches that are written."""
+    """Counts the rows of each batch that is written."""
 
     batches: list[int]
 
-    def _write_synced(self, batches: Sequence[Sequence[Write]]) -> None:
-        self.batches.append(len(batches))
-        super()._write_synced(batches)
+    def _write_synced(self, rows: Iterable[Write]) -> None:
+        batch = list(rows)
+        self.batches.append(len(batch))
+        super()._write_synced(batch)
 
 
 @pytest.mark.patches
