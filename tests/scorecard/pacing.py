@@ -1,10 +1,11 @@
-"""Scorecard rows for the move budget, and for imports on disks that are low on space."""
+"""Scorecard rows for the move budget, compaction debt, and imports on nearly full disks."""
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 MOVES = "tests/simulation/test_paced_moves.py::"
 BUDGET = "tests/shardkv/group/server/test_move_budget.py::"
+DEBT = "tests/simulation/test_write_pacing.py::"
 LOW_SPACE = MOVES + "test_a_group_stops_pulling_while_any_member_is_low_on_space"
 FROZEN = MOVES + "test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_space"
 DRIVER, SOURCE = "shardkv.group.migration.driver", "shardkv.group.server.transfer_source"
@@ -78,6 +79,21 @@ _ROWS = (
         "Y13", "a frozen shard waits for disk space",
         Edit(DRIVER, " and not (batch and _is_unserved(batch[-1]))", ""),
         FROZEN,
+    ),
+    (
+        "Y14", "writes are not paced by compaction debt",
+        Edit("shardkv.group.server.service", "if self.pacer.is_active:", "if False:"),
+        DEBT + "test_a_load_neither_stops_the_disks_nor_delays_a_light_client",
+    ),
+    (
+        "Y15", "a sick follower slows bulk work forever",
+        Edit("shardkv.group.server.write_pacing", "report.severe_ms / PATIENCE_MS", "0"),
+        DEBT + "test_one_sick_follower_slows_bulk_work_only_for_a_while",
+    ),
+    (
+        "Y16", "a leader hands over to a replica that is in debt too",
+        Edit("shardkv.cluster.healing.slow_disks", "peer.disk.had_debt and own.had_debt", "False"),
+        DEBT + "test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too",
     ),
 )  # fmt: skip
 

@@ -4,12 +4,17 @@ import asyncio
 
 import pytest
 
+from labrpc.calls import Caller
+from labrpc.errors import Refused
 from labrpc.sim.compaction import STOP_BYTES
+from shardkv import OutcomeUnknown
 from shardkv.cluster.healing.slow_disks import STUCK_DEBT_MS
+from shardkv.group.server.service import StoreService
 from shardkv.group.server.write_pacing import PATIENCE_MS, WritePacer
 from shardkv.limits import KIB, MIB
 from shardkv.node.admin_service import node_progress
-from shardkv.protocol.monitoring import DebtReport
+from shardkv.protocol.kv import Status
+from shardkv.protocol.monitoring import REPORT_DEBT, DebtReport
 from simulator.node import DATA
 from tests.support.healing_cluster import assert_holds_for, run_scenario, until
 
@@ -92,9 +97,9 @@ def test_a_load_neither_stops_the_disks_nor_delays_a_light_client() -> None:
 
 
 @pytest.mark.slow
-def test_without_pacing_the_same_load_delays_a_light_client(monkeypatch) -> None:
+def test_without_pacing_the_same_load_times_out(monkeypatch) -> None:
     monkeypatch.setattr(WritePacer, "try_admit", lambda *_: True)
-    with pytest.raises(AssertionError, match="the light client waited"):
+    with pytest.raises(OutcomeUnknown, match="timed out"):
         play(lambda scene: assert_paced(scene, scene.put_many()))
 
 
@@ -188,5 +193,50 @@ def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() 
         write = asyncio.ensure_future(scene.light.put("light", "", timeout=60))
         await assert_holds_for(20, lambda: scene.terms == terms, "there was an election")
         await write
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_a_leader_of_an_older_version_is_rarely_sent_reports() -> None:
+    async def scenario(scene: Scene) -> None:
+        reports = []
+
+        async def refuse(body: bytes) -> bytes:
+            reports.append(body)
+            raise Refused("UNIMPLEMENTED", "unknown method")
+
+        scene.nodes["n1"].assembly.transport.serve(REPORT_DEBT, refuse)
+        scene.slow_down("n3", 0)
+        await asyncio.sleep(5)
+        assert len(reports) == 1
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_an_older_client_is_paced_with_replies_that_it_can_decode(monkeypatch) -> None:
+    pace_frame, replies = StoreService._pace_frame, []
+
+    async def without_annotation(service, frame, method, caller):
+        replies.append(reply := await pace_frame(service, frame, method, Caller(caller.source)))
+        return reply
+
+    monkeypatch.setattr(StoreService, "_pace_frame", without_annotation)
+    play(lambda scene: assert_paced(scene, scene.put_many()))
+    assert Status.BUSY in [reply.status for reply in replies]
+    assert not any(reply.delay_ms for reply in replies)
+
+
+@pytest.mark.slow
+def test_a_transfer_waits_for_the_replicas_that_store_it_but_only_briefly() -> None:
+    async def scenario(scene: Scene) -> None:
+        host = scene.nodes["n1"].host
+        core = host.replicas[scene.cluster.gids[0]].core
+        assert host.pacer.reserve(MIB, core) is None
+        scene.slow_down("n2 n3", 0, backlog=0.99)
+        await asyncio.sleep(0.1)
+        assert host.pacer.reserve(MIB) is None
+        assert 1.5 < await scene.time(host.pacer.reserve(MIB, core)) < 2.1
 
     play(scenario)

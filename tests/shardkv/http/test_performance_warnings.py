@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from labrpc.sim.compaction import STOP_BYTES
+from simulator.node import DATA
 from tests.support.http import World, series, with_world
 
 pytestmark = pytest.mark.slow
@@ -66,5 +68,29 @@ def test_a_slow_disk_is_reported_while_it_lasts(tmp_path: Path) -> None:
         seen = await signals(world)
         assert not (seen.findings or seen.metric("disk_slow"))
         monitor.cancel()
+
+    with_world(tmp_path, scenario, fronts=3)
+
+
+def test_pacing_is_reported_with_its_cause_while_it_lasts(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        node = world.cluster.nodes["n1"]
+        backlog = node.drive.backlog(DATA)
+        backlog.bytes_per_second = 0
+        node.context.run(backlog.add, STOP_BYTES * 7 // 8)
+        await asyncio.sleep(2)
+        seen = await signals(world)
+        assert not seen.findings and 0.8 < seen.metric("compaction_debt_ratio") < 0.9
+
+        await node.host.pacer.reserve(1_000_000)
+        seen = await signals(world)
+        assert seen.findings == [("pacing_writes", "warning", "n1")]
+        assert "on n1, level-0 tables" in seen.warnings
+        assert seen.metric("pacing_writes") == 1 and seen.metric("pacing_seconds_total") > 1
+
+        backlog.bytes_per_second = STOP_BYTES
+        await asyncio.sleep(6)
+        seen = await signals(world)
+        assert not (seen.findings or seen.metric("pacing_writes"))
 
     with_world(tmp_path, scenario, fronts=3)

@@ -578,3 +578,15 @@ def test_a_full_disk_rejects_puts_but_not_gets_and_deletes(
     assert kv.get("k") == b"old"
     kv.delete("k")
     assert kv.get("k") is None
+
+
+@pytest.mark.slow
+def test_a_blocking_write_is_paced_by_compaction_debt(on_disk: shardkv.Store) -> None:
+    gauge = reads_of(on_disk).server.replica.store._disk.debt_gauge
+    gauge._queue_share = lambda: 0.99
+    call_on_loop(on_disk, gauge.on_debt)
+
+    on_disk.put("k", bytes(20_000))
+
+    assert on_disk._wrapped._pacer.queue.waited_seconds > 0.1
+    assert on_disk.get("k") == bytes(20_000)
