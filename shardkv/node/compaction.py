@@ -98,6 +98,8 @@ class Compactor:
         collect_garbage: Deletes the rows that no replica needs.
         measure: Returns the disk usage of the databases in bytes.
         should_postpone: Returns whether automatic compactions should wait for a move to end.
+        is_behind: Returns whether LevelDB's own compactions should go first. A manual one would
+            take their thread while writers are being paced.
     """
 
     def __init__(
@@ -107,12 +109,14 @@ class Compactor:
         collect_garbage: Callable[[], Awaitable[None]],
         measure: Callable[[], Awaitable[int]],
         should_postpone: Callable[[], bool] = lambda: False,
+        is_behind: Callable[[], bool] = lambda: False,
     ) -> None:
         self.databases = {name: Database(space) for name, space in spaces.items()}
         self._trim_logs = trim_logs
         self._collect_garbage = collect_garbage
         self._measure = measure
         self._should_postpone = should_postpone
+        self._is_behind = is_behind
         self._clock = asyncio.get_running_loop().time
         self._requests: list[asyncio.Future[Compacted | str]] = []  # a string says why it failed
         self._requested = asyncio.Event()
@@ -133,6 +137,7 @@ class Compactor:
             host.collect_garbage,
             databases.disk_bytes,
             lambda: host.should_postpone_cleanup,
+            lambda: host.debt_monitor.measure()[0] > 0 and host.has_disk_space(),
         )
 
     @property
@@ -236,7 +241,8 @@ class Compactor:
             if policy.should_flush(self._clock(), space.obsolete_bytes):
                 await space.flush()
                 policy.record_flush(self._clock())
-            if policy.should_survey(self._clock(), postpone=self._should_postpone()):
+            postpone = self._should_postpone() or self._is_behind()
+            if policy.should_survey(self._clock(), postpone=postpone):
                 survey = await self._survey(database)
                 if pieces := policy.choose_pieces(self._clock(), *survey):
                     await self._compact(name, pieces, requested=False)
@@ -341,7 +347,7 @@ class Compactor:
 
         An automatic compaction rests after each piece for as long as the piece took, because
         LevelDB has only one thread for the flushes and compactions of both databases. It also gives
-        way to a request.
+        way to a request, and after its first piece to compaction debt.
 
         Args:
             surveyed: Whether a survey found the pieces. Those of slow scans may be frequent, so
@@ -351,7 +357,7 @@ class Compactor:
         expected = freed = done = 0
         seconds, deferred = 0.0, ""
         for piece in pieces:
-            if not requested and self._requested.is_set():
+            if not requested and (self._requested.is_set() or (done and self._is_behind())):
                 break
             started = self._clock()
             try:

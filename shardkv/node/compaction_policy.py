@@ -26,7 +26,7 @@ COMPACTION_SHARE: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 600.0
 """The longest pause that those two fractions can impose."""
 POSTPONE_SECONDS_MAX: Final = 300.0
-"""The longest time for which a move can postpone a survey and its compactions."""
+"""The longest time for which a move or debt can postpone a survey and its compactions."""
 FUTILE_SHARE: Final = 0.25
 """A compaction was futile if it freed less than this fraction of the estimate."""
 BACKOFF_SECONDS: Final = CHECK_SECONDS

@@ -38,7 +38,7 @@ class ModelSpace:
         self.survey_seconds = 0.0
         self.dead_file_bytes = 0
         """Each batch file has one dead MiB, and takes a second to rewrite."""
-        self.overestimates = self.is_full = self.is_moving = False
+        self.overestimates = self.is_full = self.is_moving = self.is_behind = False
         self.error: Exception | None = None
         self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
 
@@ -115,7 +115,14 @@ def scenario(test: Callable[[ModelSpace, Compactor], Awaitable[None]]) -> Callab
         async def measure() -> int:
             return sum(space.sizes)
 
-        compactor = Compactor({"data": space}, trim_logs, nothing, measure, lambda: space.is_moving)
+        compactor = Compactor(
+            {"data": space},
+            trim_logs,
+            nothing,
+            measure,
+            lambda: space.is_moving,
+            lambda: space.is_behind,
+        )
         compactor.start()
         await test(space, compactor)
         await compactor.close()
@@ -169,6 +176,20 @@ async def test_a_move_postpones_compaction_until_it_ends(space: ModelSpace, _: C
     space.is_moving = False
     await asyncio.sleep(MINUTE)
     assert space.compacted == [3]
+
+
+@scenario
+async def test_compaction_debt_leaves_only_one_piece_in_a_long_while(
+    space: ModelSpace, _: Compactor
+) -> None:
+    space.is_behind = True
+    space.delete(3, PIECE)
+    space.delete(4, PIECE)
+    await asyncio.sleep(POSTPONE_SECONDS_MAX + MINUTE)
+    assert len(space.compacted) == 1
+    space.is_behind = False
+    await asyncio.sleep(MINUTE)
+    assert sorted(space.compacted) == [3, 4]
 
 
 @scenario
