@@ -34,6 +34,7 @@ from raft.disk.state_rows import (
     without_prefix,
 )
 from raft.disk.state_snapshots import Capture, StagedSnapshot
+from raft.disk.stored_rows import stored_rows
 from raft.errors import DataUnusable
 from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, SupportsLazyRows, Write
 from raft.types import ZERO, EntryId, GroupId, Index, Membership, SnapshotMeta
@@ -118,6 +119,11 @@ class ReplicaData:
         return without_prefix(
             self._disk.range(prefix + lo, prefix + hi, reverse=reverse), len(prefix)
         )
+
+    def stored_rows(self, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `range`, but do not read value files. See `raft/disk/stored_rows.py`."""
+        prefix = self._prefix
+        return without_prefix(stored_rows(self._disk, prefix + lo, prefix + hi), len(prefix))
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
@@ -329,7 +335,7 @@ class OrphanSweep:
 def _garbage_batch(disk: Disk, lo: bytes, hi: bytes, rows_max: int) -> tuple[list[bytes], bool]:
     """Return the next keys to delete in a range, and whether they are known to be its last."""
     keys, size = [], 0
-    for key, value in islice(disk.range(lo, hi), rows_max):
+    for key, value in islice(stored_rows(disk, lo, hi), rows_max):
         keys.append(key)
         size += len(value)
         if size >= GARBAGE_BYTES_MAX:

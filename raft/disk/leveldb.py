@@ -434,10 +434,19 @@ class LevelDB:
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
+        return self._scan(lo, hi, self._large, reverse=reverse)
+
+    def stored_rows(self, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `range`, but do not read value files. See `raft/disk/stored_rows.py`."""
+        return self._scan(lo, hi, None, reverse=False)
+
+    def _scan(
+        self, lo: bytes, hi: bytes, large: LargeValues | None, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
         self._prepare_scan()
         writes = self._buffer.writes_in(lo, hi)
         rows = rows_between(
-            self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=self._large
+            self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=large
         )
         if self.space.on_slow_scan is not None:
             rows = self.space.time_seek(rows, lo, hi, reverse)

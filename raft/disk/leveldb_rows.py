@@ -35,15 +35,21 @@ def rows_between(
     reverse: bool,
     fill_cache: bool,
     fail: OnError,
-    large: LargeValues,
+    large: LargeValues | None,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Return a lazy scan of a range. The iterators are created now, which fixes what it sees."""
+    """Return a lazy scan of a range. The iterators are created now, which fixes what it sees.
+
+    Args:
+        large: Resolves references. With None, they are returned as they are stored.
+    """
     try:
         raw = db.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
         if reverse:
-            return large.resolve_rows(_scan_backward(raw, lo, hi, fail), fail)
-        rows = db.iterator(start=lo, verify_checksums=True, fill_cache=fill_cache)
-        return large.resolve_rows(_scan_forward(rows, raw, lo, hi, fail), fail)
+            scan = _scan_backward(raw, lo, hi, fail)
+        else:
+            rows = db.iterator(start=lo, verify_checksums=True, fill_cache=fill_cache)
+            scan = _scan_forward(rows, raw, lo, hi, fail)
+        return scan if large is None else large.resolve_rows(scan, fail)
     except binding().Error as error:
         fail(error)
 

@@ -45,6 +45,7 @@ caches are derived from the rows alone (`reload`) and are updated together with 
 
 from typing import Final, NamedTuple
 
+from raft.disk.stored_rows import stored_rows
 from raft.errors import StopReplica
 from raft.host.sessions import SessionTable
 from raft.mypyc_attributes import mypyc_attr
@@ -661,7 +662,7 @@ class OwnedShards:
             prefix = next(iter(self._garbage_cursors))
             held = self.shards[parse_prefix(prefix)[0]]
             assert prefix not in live_prefixes(held.id, held.record), held.record
-            for key, value in rows.range(self._garbage_cursors[prefix], end_of_rows(prefix)):
+            for key, value in stored_rows(rows, self._garbage_cursors[prefix], end_of_rows(prefix)):
                 if len(deletes) == rows_max or size >= GARBAGE_BYTES_MAX:
                     self._garbage_cursors[prefix] = key
                     return deletes
