@@ -78,7 +78,7 @@ def disk_usage(directory: Path) -> DiskUsage:
 
 
 class DiskSpace:
-    """Checks the free space once per second from `start` until `close`, off the write path.
+    """Checks the free space once per second from `start` until `close`, and after large writes.
 
     The attribute `has_disk_space` says whether client writes are accepted.
 

@@ -38,7 +38,7 @@ KINDS: Final = (*DATABASE_FILES, *DIRECTORIES, *STATE_FILES, SECRET_FILE, *AUXIL
 def unknown_files(directory: Path) -> list[str]:
     """Return the entries of a node's directory that no case damages."""
     known = {path for kind in KINDS for path in directory.glob(kind)}
-    known |= {path.parent for path in known}
+    known |= {(directory / kind).parent for kind in KINDS}
     return sorted(str(path.relative_to(directory)) for path in set(directory.rglob("*")) - known)
 
 

@@ -44,6 +44,9 @@ class Oracle:
             self._ledger.write(node)
         wait_for(lambda: not inventory.absent_kinds(node.data, kinds), f"the files {kinds}")
         if batch_kinds:
+            for _ in range(2):  # The first large batch only prompts the format marker.
+                self._ledger.write_batch(node)
+                self.cluster.run("ctl", "compact", node.name)
             wait_for(partial(self._write_batch_files, node, batch_kinds), "the batch files")
 
     def _write_batch_files(self, node: Node, kinds: tuple[str, ...]) -> bool:
