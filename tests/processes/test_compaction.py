@@ -66,7 +66,7 @@ def test_a_compaction_on_a_full_disk_is_postponed_and_the_node_keeps_serving(
     tmp_path: Path,
 ) -> None:
     rng = Random(1)
-    values = {f"key/{number}": rng.randbytes(4_000) for number in range(3_000)}
+    values = {f"key/{number}": rng.randbytes(900) for number in range(12_000)}
     with (
         small_disk(tmp_path, 300 * MIB) as disk,
         running(tmp_path / "cluster", nodes=1, replicas=1, data=disk.path / "data") as cluster,

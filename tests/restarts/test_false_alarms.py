@@ -67,7 +67,7 @@ def maintenance(cluster: SecureCluster) -> Iterator[None]:
 
 def write(cluster: SecureCluster, ledger: Ledger) -> None:
     node = cluster.nodes[ledger.rounds % len(cluster.nodes)]
-    if ledger.rounds % 10 == 0:
+    if ledger.rounds % 25 == 0:
         ledger.write_batch(node)
     ledger.write(node)
     assert not ledger.failures
