@@ -92,6 +92,8 @@ async def assert_paced(scene: Scene, load, slow: str = "n1 n2 n3") -> None:
     assert scene.pacing.node in slow.split() and scene.pacing.cause == "level0"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_load_neither_stops_the_disks_nor_delays_a_light_client() -> None:
     play(lambda scene: assert_paced(scene, scene.put_many()))
 
@@ -151,6 +153,7 @@ def test_a_range_delete_pays_for_its_tombstones() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_one_sick_follower_slows_bulk_work_only_for_a_while() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n3", 0, backlog=0.99)
@@ -185,6 +188,7 @@ def test_a_leader_that_alone_cannot_compact_hands_over() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() -> None:
     async def scenario(scene: Scene) -> None:
         terms = scene.terms
@@ -238,5 +242,20 @@ def test_a_transfer_waits_for_the_replicas_that_store_it_but_only_briefly() -> N
         await asyncio.sleep(0.1)
         assert host.pacer.reserve(MIB) is None
         assert 1.5 < await scene.time(host.pacer.reserve(MIB, core)) < 2.1
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_small_calls_overtake_the_paced_writes_of_the_same_client() -> None:
+    """The callers of a node's HTTP port, or of a gateway, share one client."""
+
+    async def scenario(scene: Scene) -> None:
+        await scene.light.close()
+        scene.light = scene.heavy
+        scene.slow_down("n1")
+        puts = asyncio.gather(*[scene.heavy.put(f"k{number}", VALUE) for number in range(60)])
+        await scene.time(puts)
+        assert scene.longest_call < 0.1
 
     play(scenario)

@@ -6,7 +6,8 @@ full jitter, unless another leader is known. A frame that times out is resent, b
 still accepted, so a group that is slower than the timeout makes progress.
 
 Under overload, `throttle.py` limits what is in flight, and `backlog.py` chooses among the rest.
-Control operations then get frames of their own, which neither of them delays.
+Control operations then get frames of their own, which neither of them delays. So do a few small
+operations among large writes, because the callers of a node or gateway share its links.
 """
 
 import asyncio
@@ -82,6 +83,11 @@ PARTIAL_FRAMES_MAX: Final = 2
 """Beyond this many, only full frames go to an overloaded leader, because each costs it a round."""
 URGENT_FRAMES_MAX: Final = 2
 """Maximum number of additional frames for control operations that overtake a backlog."""
+SMALL_OPERATION_BYTES: Final = KIB
+SMALL_OPERATIONS_MAX: Final = 8
+"""Limits on the one additional frame in which small operations overtake large writes."""
+SMALL_SEARCH_DEPTH: Final = 64
+"""The number of most recently queued operations among which they are looked for."""
 LARGE_REPLY_FRAMES_MAX: Final = 2
 """The limit on frames in flight when values are so large that a reply holds only a few.
 
@@ -163,6 +169,7 @@ class LeaderLink(Link[Pending]):
         self._throttle = Throttle()
         self._is_calm = True  # Whether the throttle and the backlog have nothing to do.
         self._urgent_frames = 0
+        self._small_batch: list[Pending] = []  # In flight, and not limited by the throttle.
         self._spare_frames = FRAMES_MAX  # How many the throttle allows now, but at least one.
         self._frame_operations = FRAME_OPERATIONS  # The limit on the latest frame.
         self._shed: list[Pending] = []  # Operations that are about to fail.
@@ -249,6 +256,8 @@ class LeaderLink(Link[Pending]):
         self._flushing = False
         if self._urgent:
             self._flush_urgent()
+        if self._throttle.is_active and self._queue and not self._small_batch:
+            self._flush_small()
         if self._queue and self._queue[-1].expects_more and self._is_gathering():
             self._schedule_flush()
             return
@@ -282,6 +291,37 @@ class LeaderLink(Link[Pending]):
             await LeaderLink._exchange(self, to, batch)
         finally:
             self._urgent_frames -= 1
+
+    def _flush_small(self) -> None:
+        """Send the first attempts of a few small operations if large writes fill the window."""
+        queue = self._queue
+        has_large_writes = (
+            queue[0].size >= BYTES_PER_COST or self._throttle.in_flight > 2 * self._in_flight
+        )
+        to = self._leaders.known.get(self.gid)
+        if (
+            not has_large_writes
+            or to is None
+            or self._backoff_timer is not None
+            or not self._members
+        ):
+            return
+        newest = [queue.pop() for _ in range(min(len(queue), SMALL_SEARCH_DEPTH))]
+        for pending in reversed(newest):
+            is_eligible = pending.size <= SMALL_OPERATION_BYTES and not pending.send_count
+            if is_eligible and len(self._small_batch) < SMALL_OPERATIONS_MAX:
+                self._small_batch.append(pending)
+            else:
+                queue.append(pending)
+        if self._small_batch:
+            self._frames += 1
+            self._send(to, self._exchange_small(to))
+
+    async def _exchange_small(self, to: Address) -> None:
+        try:
+            await LeaderLink._exchange(self, to, self._small_batch)
+        finally:
+            self._small_batch = []
 
     def _is_gathering(self) -> bool:
         """Return whether an idle link should let the event loop poll its sockets once more.
@@ -492,6 +532,8 @@ class LeaderLink(Link[Pending]):
 
     def _update_throttle(self, batch: list[Pending], reply: Reply, attempt: Attempt) -> None:
         """Record what a reply says about the leader's load."""
+        if batch[0] in self._small_batch:  # A quick reply says nothing about large writes.
+            return
         throttle, now = self._throttle, self._loop.time()
         was_active = throttle.is_active
         delay = reply.delay_ms / 1000
