@@ -53,6 +53,22 @@ def test_no_batch_file_is_written_before_the_marker_is_durable(tmp_path: Path) -
     asyncio.run(main())
 
 
+def write_batch_files(store: Path) -> set[Path]:
+    """Write until both databases have batch files, and return those.
+
+    Timing decides which entries share a sync, and whether the log is trimmed before it is closed.
+    """
+    for _ in range(10):
+        with shardkv.open(store) as kv:
+            kv.put_many(DOCUMENTS)
+            kv.compact()
+            kv.put_many(DOCUMENTS)
+        files = set(store.glob("*/large/*.batch"))
+        if {file.parts[-3] for file in files} == {"log", "data"}:
+            return files
+    pytest.fail(f"a database has no batch file: {files}")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("release", some(reversed(RELEASES)))
 def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, release: str) -> None:
@@ -67,14 +83,7 @@ def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, rel
         return subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
 
     assert put_with_old_release().returncode == 0
-    with shardkv.open(store) as kv:
-        kv.put_many(DOCUMENTS)
-        kv.compact()
-        kv.put_many(DOCUMENTS)
-        kv.compact()
-        kv.put_many(DOCUMENTS)
-    files = set(store.glob("*/large/*.batch"))
-    assert {file.parts[-3] for file in files} == {"log", "data"}
+    files = write_batch_files(store)
 
     refused = put_with_old_release()
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import shutil
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -15,47 +14,21 @@ from raft.disk.large_values import batch_index, open_files
 from raft.disk.large_values.batch_format import MAGIC
 from raft.disk.leveldb_space import CompactionDeferred
 from raft.errors import DataUnusable, StorageFailed, Unavailable
-from tests.support.batch_files import ALL, SMALL, batch_files, open_disk, rewrite, settle
+from tests.support.batch_files import (
+    ALL,
+    SMALL,
+    batch_files,
+    database,
+    deletes,
+    file_bytes,
+    flip_bit,
+    open_disk,
+    rewrite,
+    rows,
+    settle,
+    store,
+)
 from tests.support.descriptors import open_descriptors
-
-
-def rows(numbers, size=100, prefix=b"") -> dict[bytes, bytes]:
-    return {prefix + b"%04d" % number: Random(number).randbytes(size) for number in numbers}
-
-
-def deletes(numbers) -> dict[bytes, None]:
-    return dict.fromkeys(rows(numbers))
-
-
-async def store(disk, batch) -> None:
-    disk.write(list(batch.items()))
-    await settle(disk)
-
-
-async def file_bytes(disk) -> int:
-    await settle(disk)
-    await disk.space.flush()
-    return sum(file.stat().st_size for file in batch_files(disk.path))
-
-
-@asynccontextmanager
-async def database(tmp_path, *batches, options=SMALL):
-    disk = open_disk(tmp_path / "db", options)
-    try:
-        for batch in batches:
-            await store(disk, batch)
-        await disk.flush()
-        yield disk
-    finally:
-        await disk.close()
-
-
-def flip_bit(file, offset: int) -> None:
-    """Damage a file as a failing disk does, without changing its status."""
-    status, content = file.stat(), bytearray(file.read_bytes())
-    content[offset] ^= 1
-    file.write_bytes(content)
-    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,10 @@ import pytest
 
 from raft.disk.large_values import batch_index
 from raft.disk.large_values.references import DIRECTORY, REFERENCE_PREFIX
-from tests.support.batch_files import ALL, batch_files, open_disk, rewrite, settle
+from tests.support.batch_files import ALL, open_disk, rewrite, settle
 from tests.support.seeds import some
+
+KEYS = 30
 
 Rows = dict[bytes, bytes]
 
@@ -39,10 +41,18 @@ class Recorder:
         self.images: dict[Image, int] = {}
         self._synced_names: set[str] = set()
         self._synced_contents: dict[str, bytes] = {}
+        self._is_directory_linked = False
         self._lock = threading.RLock()
         self._unlink = os.unlink
         patch.setattr(os, "fsync", lambda handle: self.step(lambda: self._sync(handle)))
-        patch.setattr(os, "unlink", lambda file: self.step(lambda: self._unlink(file)))
+        patch.setattr(os, "unlink", self._delete)
+
+    def _delete(self, file, **options) -> None:
+        with self._lock:
+            self.step(lambda: self._unlink(file, **options))
+            name = f"{DIRECTORY}/{Path(file).name}"  # A restart can use this name again.
+            self._synced_names.discard(name)
+            self._synced_contents.pop(name, None)
 
     def step(self, change) -> None:
         with self._lock:
@@ -53,6 +63,8 @@ class Recorder:
     def _sync(self, handle: int) -> None:
         directory, status = self.path / DIRECTORY, os.fstat(handle)
         files = {f"{DIRECTORY}/{file.name}": file for file in directory.glob("*")}
+        if os.path.samestat(status, self.path.stat()):
+            self._is_directory_linked = directory.exists()
         if files and os.path.samestat(status, directory.stat()):
             self._synced_names = set(files)
         for name, file in files.items():
@@ -63,8 +75,9 @@ class Recorder:
         durable = self.durable
         killed = self._stable_contents()
         power_failed = {name: data for name, data in killed.items() if "/" not in name}
-        for name in self._synced_names & killed.keys():
-            power_failed[name] = self._synced_contents.get(name, b"")
+        if self._is_directory_linked:
+            for name in self._synced_names & killed.keys():
+                power_failed[name] = self._synced_contents.get(name, b"")
         # LevelDB may flush at any time, which has the same effect as a trusted WAL.
         for files, trusts_wal in ((killed, self.is_log), (power_failed, True)):
             self.images[Image(tuple(sorted(files.items())), trusts_wal)] = durable
@@ -101,11 +114,17 @@ class RecordedDatabase:
 class RecordedBatch:
     def __init__(self, batch, is_synced: bool, recorder: Recorder) -> None:
         self._batch, self._is_synced, self._recorder = batch, is_synced, recorder
-        self.delete = batch.delete
+
+    def _check_synced(self) -> None:
+        assert self._is_synced or not self._recorder.is_log, "a trusted WAL must be synced"
 
     def put(self, key: bytes, value: bytes) -> None:
-        assert self._is_synced or not self._recorder.is_log, "a trusted WAL must be synced"
+        self._check_synced()
         self._batch.put(key, value)
+
+    def delete(self, key: bytes) -> None:
+        self._check_synced()
+        self._batch.delete(key)
 
     def write(self) -> None:
         self._recorder.step(self._batch.write)
@@ -117,7 +136,7 @@ def random_batch(rng: Random) -> list[tuple[bytes, bytes | None]]:
     for _ in range(rng.choice((1, 6, 25))):
         size = rng.choices((0, 19, 20, 60, 1000), (2, 2, 8, 30, 1))[0]
         value = (REFERENCE_PREFIX if rng.random() < 0.02 else b"") + rng.randbytes(size)
-        batch.append((b"%02d" % rng.randrange(30), None if rng.random() < deletes else value))
+        batch.append((b"%02d" % rng.randrange(KEYS), None if rng.random() < deletes else value))
     return batch
 
 
@@ -179,6 +198,19 @@ async def recover(path: Path, image: Image) -> Rows:
     return rows
 
 
+async def check_that_no_file_leaks(path: Path, is_log: bool) -> None:
+    disk = open_disk(path, is_log=is_log)
+    batch = [(b"%02d" % number, None) for number in range(KEYS)]
+    if is_log:
+        await disk.sync(batch)
+    else:
+        disk.write(batch)
+    await settle(disk)
+    await disk.flush()
+    await disk.close()
+    assert not list((path / DIRECTORY).iterdir())
+
+
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("is_log", [True, False], ids=["log", "data"])
@@ -199,8 +231,9 @@ def test_no_crash_or_rewrite_changes_a_value(tmp_path, monkeypatch, seed, is_log
             for _ in range(2):
                 await run_until_restart(recorder, rng, steps=15)
         names = {name for image in recorder.images for name, _ in image.files}
-        assert sum(name.endswith(".batch") for name in names) > len(batch_files(path)) + 2
+        assert sum(name.endswith(".batch") for name in names) > 2
         for image, durable in recorder.images.items():
             assert await recover(tmp_path / "image", image) in recorder.states[durable:]
+        await check_that_no_file_leaks(path, is_log)
 
     asyncio.run(main())

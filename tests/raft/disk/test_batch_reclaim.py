@@ -1,0 +1,185 @@
+"""Tests when a database rewrites its batch files, flushes for them and deletes them."""
+
+import asyncio
+import shutil
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from raft.disk import leveldb
+from raft.disk.large_values import batch_index, rewriter
+from raft.disk.leveldb_space import FLUSH_SPARE_BYTES, CompactionDeferred
+from tests.support.batch_files import (
+    ALL,
+    batch_files,
+    database,
+    deletes,
+    open_disk,
+    rewrite,
+    rows,
+    settle,
+    store,
+)
+
+
+def test_database_flushes_once_enough_was_written_to_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(leveldb, "UNFLUSHED_BYTES_MAX", 400)
+
+    async def main():
+        async with database(tmp_path) as disk:
+            for tables in (0, 1):
+                await store(disk, rows([2 * tables, 2 * tables + 1]))
+                assert len(disk.live_tables()) == tables
+
+            disk.can_create_files = lambda: False
+            await store(disk, rows(range(4, 8)))
+            assert len(disk.live_tables()) == 1
+
+    asyncio.run(main())
+
+
+def test_database_flushes_once_enough_files_are_retired(tmp_path, monkeypatch):
+    monkeypatch.setattr(leveldb, "DEAD_BYTES_MAX", 400)
+
+    async def main():
+        async with database(tmp_path, rows([0, 1]), rows([2, 3])) as disk:
+            await store(disk, deletes([0, 1]))
+            assert len(batch_files(disk.path)) == 2
+            await store(disk, deletes([2, 3]))
+            assert not batch_files(disk.path)
+
+    asyncio.run(main())
+
+
+def test_reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes(tmp_path, monkeypatch):
+    monkeypatch.setattr(batch_index, "SMALL_FILES_MAX", 1)
+    monkeypatch.setattr(leveldb, "DEAD_BYTES_MAX", 0)
+    monkeypatch.setattr(leveldb, "QUIET_SECONDS", inf)  # Point reads then share an iterator.
+    monkeypatch.setattr(leveldb, "READER_SECONDS", 3600)
+
+    async def main():
+        disk = open_disk(tmp_path / "log")
+        for batch in (rows([0, 1]), rows([2, 3]), deletes([0])):
+            await disk.sync(list(batch.items()))
+        await settle(disk)
+        await disk.close()
+        _, full = batch_files(disk.path)
+
+        disk = open_disk(disk.path, is_log=True)
+        tables, value = disk.live_tables(), disk.get(b"0001")
+        await rewrite(disk, everything=True)
+        await settle(disk)
+        assert batch_files(disk.path) == [full]
+        assert (disk.space.rewrites, disk.live_tables()) == (2, tables)
+        assert disk.get(b"0001") == value
+        await disk.close()
+
+    asyncio.run(main())
+
+
+def test_only_a_large_batch_is_announced(tmp_path):
+    async def main():
+        async with database(tmp_path) as disk:
+            announced = []
+            disk.on_large_batch = lambda: announced.append(True)
+            await store(disk, rows([0]))
+            assert not announced
+            await store(disk, rows([0, 1]))
+            assert announced
+
+    asyncio.run(main())
+
+
+def test_periodic_check_chooses_only_settled_files(tmp_path):
+    async def main():
+        async with database(tmp_path, rows([0, 1]), rows([2, 3]), deletes([0])) as disk:
+            for everything, count in ((False, 0), (False, 1), (True, 2)):
+                assert len(await disk.space.choose_files(everything=everything)) == count
+
+    asyncio.run(main())
+
+
+def test_rewrites_wait_for_snapshots_and_for_a_usable_directory(tmp_path):
+    async def check_deferred(disk, reason):
+        with pytest.raises(CompactionDeferred, match=reason):
+            await disk.space.rewrite_files(await disk.space.choose_files(everything=True))
+        disk.reclaim()
+        await settle(disk)
+        assert disk.space.dead_file_bytes == 100
+
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            snapshot = disk.snapshot()
+            disk.write([(b"0000", None)])
+            disk.reclaim()
+            await check_deferred(disk, "still reads the old data")
+            snapshot.close()
+
+            disk.can_create_files = lambda: False
+            await check_deferred(disk, "not writable")
+
+    asyncio.run(main())
+
+
+def test_low_space_submits_the_deletes_that_free_a_file(tmp_path, monkeypatch):
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            monkeypatch.setattr(disk._reclaimer, "reclaim", lambda: None)
+            disk.write([(b"0000", None)])
+            disk.reclaim()
+
+            (file,) = await disk.space.choose_files(everything=True)
+            assert file.dead_bytes == 100
+
+    asyncio.run(main())
+
+
+def test_closing_database_starts_no_rewrite(tmp_path):
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            disk.write(list(deletes([0, 1]).items()))
+            disk._submit_buffer()
+        assert disk.space.dead_file_bytes == 200
+
+    asyncio.run(main())
+
+
+def test_spare_space_excludes_what_a_flush_needs(tmp_path, monkeypatch):
+    async def main():
+        async with database(tmp_path) as disk:
+            await store(disk, rows([0]))
+            disk.write(list(rows([1]).items()))
+            (wal,) = disk.path.glob("*.log")
+            usage = SimpleNamespace(
+                free=wal.stat().st_size + 2 * disk._buffer.bytes + FLUSH_SPARE_BYTES
+            )
+            monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+            await disk.space.check_free_space()
+
+            usage.free -= 1
+            with pytest.raises(CompactionDeferred, match="1 MiB more"):
+                await disk.space.check_free_space()
+
+    asyncio.run(main())
+
+
+def test_rewrite_flushes_only_to_gain_the_space_of_earlier_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(rewriter, "STEP_FILES", 1)
+
+    async def main():
+        async with database(tmp_path, rows([0, 1]), rows([2, 3]), deletes([0, 2])) as disk:
+            space, (first, _) = disk.space, batch_files(disk.path)
+            files = await space.choose_files(everything=True)
+            assert await space.rewrite_files(files) == 100
+
+            space.spare_bytes = lambda: -1
+            with pytest.raises(CompactionDeferred, match="more free disk space"):
+                await space.rewrite_files(files)
+            assert first.exists()
+
+            space.spare_bytes = lambda: 0 if first.exists() else 100
+            assert await space.rewrite_files(files) == 100
+            assert dict(disk.range(*ALL)) == rows([1, 3])
+
+    asyncio.run(main())
