@@ -11,6 +11,9 @@ BYSTANDERS = "shardkv/test_deletions.py::test_"
 RETENTION = "shardkv/cluster/backup/test_retention.py::test_"
 SLOW_LINKS = "simulation/test_slow_links.py::test_"
 LARGE_VALUES = "raft/disk/test_large_values.py::test_"
+BATCH_STORE = "raft/disk/test_batch_store.py::test_"
+REWRITER = "raft/disk/test_batch_rewriter.py::test_"
+RECLAIM = "raft/disk/test_batch_reclaim.py::test_"
 DATA_STORE = "raft/disk/test_data_store.py::test_"
 
 _ROWS = (
@@ -216,6 +219,57 @@ _ROWS = (
         "N37", "a group is discarded although one of its replicas has held a shard",
         "shardkv/cluster/healing/test_unjoined_groups.py::test_a_group_stays_if_a_replica_has_held_a_shard",
         Edit("shardkv.cluster.healing.unjoined_groups", "if group.may_hold_data:", "if False:"),
+    ),
+    (
+        "N38", "a batch file is not synced before rows refer to it",
+        BATCH_STORE + "file_and_its_directories_are_synced_before_the_batch_is_written",
+        Edit("raft.disk.large_values.store", "sync_file(file.descriptor)", "pass"),
+    ),
+    (
+        "N39", "the directory entry of a value file is not synced before rows refer to it",
+        BATCH_STORE + "file_and_its_directories_are_synced_before_the_batch_is_written",
+        Edit("raft.disk.large_values.store", "sync_directory(self._directory)", "pass"),
+    ),
+    (
+        "N40", "a batch file is deleted before its rewrite is durable",
+        BATCH_STORE + "retired_files_stay_until_that_is_durable",
+        Edit("raft.disk.large_values.store", "self._make_obsolete(file.number, file.size)",
+             "self._make_obsolete(file.number, file.size); self._deletable.append(file.number)"),
+    ),
+    (
+        "N41", "a value file is deleted although a snapshot or an iterator can still read it",
+        BATCH_STORE + "retired_file_stays_until_all_earlier_views_are_closed",
+        Edit("raft.disk.large_values.store", " and self._waiting[0][0] < oldest", ""),
+    ),
+    (
+        "N42", "a batch file is taken for empty because all its samples are dead",
+        REWRITER + "values_survive_although_all_samples_of_their_file_are_dead",
+        Edit("raft.disk.large_values.rewriter", "live = large.find_references(",
+             "live = {} if file.dead_bytes == file.size else large.find_references("),
+    ),
+    (
+        "N43", "a rewrite also copies the values that were overwritten or deleted",
+        REWRITER + "step_copies_exactly_the_live_values",
+        Edit("raft.disk.large_values.rewriter",
+             "large.read(reference)) for key, reference in live.items()",
+             "large.file_path(file.number).read_bytes()[begin:end]) "
+             "for key, begin, end, _ in catalog.locations()"),
+    ),
+    (
+        "N44", "startup treats indexed batch files as orphans",
+        BATCH_STORE + "restart_deletes_only_orphans_and_continues_after_the_highest_number",
+        Edit("raft.disk.large_values.store", " | {catalog.file for catalog in catalogs}", ""),
+    ),
+    (
+        "N45", "a rewrite in the log database is not synced",
+        RECLAIM + "reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes",
+        Edit("raft.disk.leveldb", "self._write_synced(rows, retired)",
+             "self._write_unsynced(rows, retired)"),
+    ),
+    (
+        "N46", "the iterator for point reads still refers to a deleted batch file",
+        RECLAIM + "reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes",
+        Edit("raft.disk.leveldb", "self._close_reader()  # It has no view", "pass  #"),
     ),
 )  # fmt: skip
 

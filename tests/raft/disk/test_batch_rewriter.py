@@ -48,7 +48,7 @@ class RewrittenDatabase(DictDatabase):
         assert self.rewriter.pending_steps == len(self.jobs)
 
     def step(self, *, keep_full_files=True) -> tuple[int, list]:
-        """Return the bytes that a step frees in the original files, and the files that it leaves."""
+        """Return the bytes that a step frees in the original files, and those that it leaves."""
         files = deque(self.originals)
         return self.rewriter.step(files, keep_full_files=keep_full_files), list(files)
 

@@ -12,6 +12,7 @@ import pytest
 from raft.disk import leveldb_batches
 from raft.disk.large_values import store
 from raft.disk.large_values.batch_format import read_catalog
+from raft.disk.large_values.links import HEAD_BYTES
 from raft.disk.large_values.references import (
     BATCH_FLAG,
     DIRECTORY,
@@ -21,7 +22,7 @@ from raft.disk.large_values.references import (
     ValueDamaged,
     decode_reference,
 )
-from raft.disk.large_values.store import SIZE_PREFIX_BYTES, RetiredFile
+from raft.disk.large_values.store import OPEN_MAX, SIZE_PREFIX_BYTES, RetiredFile
 from raft.disk.leveldb_batches import YIELD_ROWS
 from raft.disk.preallocation import RECORD_BYTES
 from tests.support.batch_files import ALL, SMALL, DictDatabase, batch_files, deletes, rows
@@ -255,3 +256,63 @@ def test_large_value_stays_in_leveldb_if_the_database_directory_is_gone(db):
     assert db.stored == rows([0], 1000)
     with pytest.raises(FileNotFoundError):
         db.write({b"key": REFERENCE_PREFIX})
+
+
+def test_value_that_fits_in_its_reference_is_not_linked(db):
+    searched = []
+    db.large._source = SimpleNamespace(link=lambda value, _: searched.append(len(value)))
+
+    for size in (HEAD_BYTES, HEAD_BYTES + 1):
+        db.write({b"key": REFERENCE_PREFIX.ljust(size)})
+
+    assert searched == [HEAD_BYTES + 1]
+
+
+def test_short_writes_are_continued(db, monkeypatch):
+    def write_part(handle, data):
+        return os.write(handle, data[:300])
+
+    monkeypatch.setattr(store, "os", SimpleNamespace(**vars(os) | {"write": write_part}))
+    db.write(rows([0], 1000))
+
+    assert db.contents() == rows([0], 1000)
+
+
+def test_files_are_synced_early_only_to_limit_the_open_ones(db, synced):
+    for count, (key, value) in enumerate(rows(range(OPEN_MAX + 1), 1000).items(), 1):
+        db.large.put(key, value, db.stored.__setitem__)
+        assert len(synced) == (OPEN_MAX if count > OPEN_MAX else 0)
+
+
+def test_one_daemon_thread_deletes_files_and_starts_only_for_the_first(db):
+    async def main():
+        large, threads = db.large, set()
+        large.remove_orphans()
+        large.remove_obsolete()
+        assert large._remover is None
+
+        for _ in range(2):
+            db.write(rows([0, 1]))
+            delete_batch_files(db)
+            large.mark_durable()
+            assert not await files_after_removal(large)
+            threads.add(large._remover)
+        assert [thread.daemon for thread in threads] == [True]
+
+    asyncio.run(main())
+
+
+def test_view_that_outlives_its_database_deletes_nothing(db):
+    async def main():
+        db.write(rows([0, 1]))
+        view = db.large.open_view()
+        delete_batch_files(db)
+        db.large.mark_durable()
+        db.large.remove_obsolete()
+
+        db.large.close()
+        db.large.close_view(view)
+
+        assert await files_after_removal(db.large) == {BATCH_FLAG + 1}
+
+    asyncio.run(main())
