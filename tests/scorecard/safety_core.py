@@ -27,6 +27,10 @@ AREAS: Final = {
         *_modules(_MACHINE, "batches execution idempotency"),
     ],
     "log-store": _modules("raft/disk", "group_log log_store promise"),
+    "value-files": [
+        *_modules("raft/disk", "leveldb_batches"),
+        *_modules("raft/disk/large_values", "batch_format references rewriter store"),
+    ],
     "ownership": [
         *_modules(_MACHINE, "change_log chunks ownership phases shard store_machine transitions"),
         *_modules("shardkv/group/migration", "plan"),

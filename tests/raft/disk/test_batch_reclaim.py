@@ -4,11 +4,13 @@ import asyncio
 import shutil
 from math import inf
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from raft.disk import leveldb
 from raft.disk.large_values import batch_index, rewriter
+from raft.disk.large_values.store import LargeValues
 from raft.disk.leveldb_space import FLUSH_SPARE_BYTES, CompactionDeferred
 from tests.support.batch_files import (
     ALL,
@@ -135,6 +137,18 @@ def test_low_space_submits_the_deletes_that_free_a_file(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
+def test_low_space_leaves_the_buffer_of_a_database_without_files(tmp_path, monkeypatch):
+    async def main():
+        async with database(tmp_path) as disk:
+            monkeypatch.setattr(disk._reclaimer, "reclaim", lambda: None)
+            disk.write([(b"0000", None)])
+            disk.reclaim()
+
+            assert disk.space.written == 0
+
+    asyncio.run(main())
+
+
 def test_closing_database_starts_no_rewrite(tmp_path):
     async def main():
         async with database(tmp_path, rows([0, 1])) as disk:
@@ -151,8 +165,9 @@ def test_spare_space_excludes_what_a_flush_needs(tmp_path, monkeypatch):
             await store(disk, rows([0]))
             disk.write(list(rows([1]).items()))
             (wal,) = disk.path.glob("*.log")
+            (disk.path / "000001.log").write_bytes(wal.read_bytes())  # as during a flush
             usage = SimpleNamespace(
-                free=wal.stat().st_size + 2 * disk._buffer.bytes + FLUSH_SPARE_BYTES
+                free=2 * (wal.stat().st_size + disk._buffer.bytes) + FLUSH_SPARE_BYTES
             )
             monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
             await disk.space.check_free_space()
@@ -181,5 +196,44 @@ def test_rewrite_flushes_only_to_gain_the_space_of_earlier_steps(tmp_path, monke
             space.spare_bytes = lambda: 0 if first.exists() else 100
             assert await space.rewrite_files(files) == 100
             assert dict(disk.range(*ALL)) == rows([1, 3])
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_removing", [True, False])
+def test_rewrite_that_does_not_fit_waits_for_running_deletions(tmp_path, monkeypatch, is_removing):
+    async def main():
+        async with database(tmp_path, rows([0, 1]), deletes([0])) as disk:
+            monkeypatch.setattr(LargeValues, "is_removing", is_removing)
+            space = disk.space
+            space.spare_bytes, space.flush = lambda: 0, AsyncMock()
+
+            with pytest.raises(CompactionDeferred):
+                await space.rewrite_files(await space.choose_files(everything=True))
+            assert space.flush.called == is_removing
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("state", ["due", "flushed", "flushing", "failed", "closed"])
+def test_low_space_starts_a_flush_only_if_that_can_free_a_file(tmp_path, state):
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            await store(disk, deletes([0, 1]))
+            if state == "flushed":
+                await disk.flush()
+            elif state == "failed":
+                disk.abort(OSError("injected"))
+            elif state == "closed":
+                await disk.close()
+
+            with (
+                patch.object(disk, "_flush", object() if state == "flushing" else None),
+                patch.object(disk, "_begin_flush") as begin_flush,
+                patch.object(disk._reclaimer, "reclaim") as compact_tables,
+            ):
+                disk.reclaim()
+            assert begin_flush.called == (state == "due")
+            assert compact_tables.called
 
     asyncio.run(main())
