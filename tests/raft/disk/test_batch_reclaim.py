@@ -124,27 +124,30 @@ def test_rewrites_wait_for_snapshots_and_for_a_usable_directory(tmp_path):
     asyncio.run(main())
 
 
-def test_low_space_submits_the_deletes_that_free_a_file(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_file", [True, False])
+def test_low_space_submits_the_deletes_that_may_free_a_file(tmp_path, monkeypatch, has_file):
     async def main():
-        async with database(tmp_path, rows([0, 1])) as disk:
+        async with database(tmp_path, rows([0, 1] if has_file else [0])) as disk:
             monkeypatch.setattr(disk._reclaimer, "reclaim", lambda: None)
             disk.write([(b"0000", None)])
             disk.reclaim()
 
-            (file,) = await disk.space.choose_files(everything=True)
-            assert file.dead_bytes == 100
+            assert len(disk._buffer) == (0 if has_file else 1)
 
     asyncio.run(main())
 
 
-def test_low_space_leaves_the_buffer_of_a_database_without_files(tmp_path, monkeypatch):
+def test_opening_syncs_the_directory_after_leveldb_has_renamed_its_files(tmp_path, monkeypatch):
     async def main():
-        async with database(tmp_path) as disk:
-            monkeypatch.setattr(disk._reclaimer, "reclaim", lambda: None)
-            disk.write([(b"0000", None)])
-            disk.reclaim()
+        await open_disk(tmp_path / "db").close()
+        current, synced = tmp_path / "db" / "CURRENT", []
+        monkeypatch.setattr(
+            leveldb, "sync_directory", lambda path: synced.append((path, current.read_text()))
+        )
 
-            assert disk.space.written == 0
+        await open_disk(current.parent).close()
+
+        assert synced == [(current.parent, current.read_text())]
 
     asyncio.run(main())
 
