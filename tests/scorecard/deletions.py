@@ -238,8 +238,8 @@ _ROWS = (
     ),
     (
         "N41", "a value file is deleted although a snapshot or an iterator can still read it",
-        BATCH_STORE + "retired_file_stays_until_all_earlier_views_are_closed",
-        Edit("raft.disk.large_values.store", " and self._waiting[0][0] < oldest", ""),
+        BATCH_STORE + "retired_file_stays_exactly_while_a_view_can_read_it",
+        Edit("raft.disk.large_values.store", "views = self._views.copy()", "views = {}"),
     ),
     (
         "N42", "a batch file is taken for empty because all its samples are dead",
@@ -270,6 +270,13 @@ _ROWS = (
         "N46", "the iterator for point reads still refers to a deleted batch file",
         RECLAIM + "reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes",
         Edit("raft.disk.leveldb", "self._close_reader()  # It has no view", "pass  #"),
+    ),
+    (
+        "N47", "a snapshot's view is opened first, and misses a file that is written meanwhile",
+        RECLAIM + "snapshot_keeps_a_file_that_is_written_while_it_is_taken",
+        Edit("raft.disk.leveldb",
+             "snapshot = self._db.snapshot()\n        view = self._large.open_view()",
+             "view = self._large.open_view()\n        snapshot = self._db.snapshot()"),
     ),
 )  # fmt: skip
 

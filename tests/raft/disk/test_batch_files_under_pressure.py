@@ -16,8 +16,20 @@ from raft.disk.large_values.batch_format import MAGIC
 from raft.disk.leveldb_options import MIB
 from raft.disk.preallocation import newest_wal
 from raft.errors import StorageFailed
-from tests.raft.disk.test_batch_files import database, deletes, file_bytes, flip_bit, rows, store
-from tests.support.batch_files import ALL, SMALL, batch_files, open_disk, rewrite, settle
+from tests.support.batch_files import (
+    ALL,
+    SMALL,
+    batch_files,
+    database,
+    deletes,
+    file_bytes,
+    flip_bit,
+    open_disk,
+    rewrite,
+    rows,
+    settle,
+    store,
+)
 
 pytestmark = pytest.mark.patches
 

@@ -113,3 +113,15 @@ def test_value_that_spans_several_parts_stands_for_all_of_them():
     catalog = Catalog([b"a", b"b"], [16, 316, 816], [])
 
     assert draw_samples(1, catalog) == {b"a": 300, b"b": 500}
+
+
+def test_only_a_file_without_live_samples_is_revived():
+    index = BatchIndex()
+    empty, other = add(index, dead=10), add(index, 5, dead=5)
+
+    index.revive(empty, b"key", 3)
+    index.revive(other, b"other", 3)
+    assert (empty.dead_bytes, other.dead_bytes, index.empty()) == (7, 5, [])
+
+    index.discard(b"key")
+    assert index.empty() == [empty]

@@ -2,13 +2,14 @@
 
 import asyncio
 import shutil
+from itertools import repeat
 from math import inf
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from raft.disk import leveldb
+from raft.disk import leveldb, leveldb_opening
 from raft.disk.large_values import batch_index, rewriter
 from raft.disk.large_values.store import LargeValues
 from raft.disk.leveldb_space import FLUSH_SPARE_BYTES, CompactionDeferred
@@ -142,7 +143,9 @@ def test_opening_syncs_the_directory_after_leveldb_has_renamed_its_files(tmp_pat
         await open_disk(tmp_path / "db").close()
         current, synced = tmp_path / "db" / "CURRENT", []
         monkeypatch.setattr(
-            leveldb, "sync_directory", lambda path: synced.append((path, current.read_text()))
+            leveldb_opening,
+            "sync_directory",
+            lambda path: synced.append((path, current.read_text())),
         )
 
         await open_disk(current.parent).close()
@@ -218,7 +221,7 @@ def test_rewrite_that_does_not_fit_waits_for_running_deletions(tmp_path, monkeyp
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("state", ["due", "flushed", "flushing", "failed", "closed"])
+@pytest.mark.parametrize("state", ["due", "flushed", "flushing", "failed", "full", "closing"])
 def test_low_space_starts_a_flush_only_if_that_can_free_a_file(tmp_path, state):
     async def main():
         async with database(tmp_path, rows([0, 1])) as disk:
@@ -227,16 +230,79 @@ def test_low_space_starts_a_flush_only_if_that_can_free_a_file(tmp_path, state):
                 await disk.flush()
             elif state == "failed":
                 disk.abort(OSError("injected"))
-            elif state == "closed":
-                await disk.close()
 
             with (
                 patch.object(disk, "_flush", object() if state == "flushing" else None),
+                patch.object(disk.space, "is_exhausted", side_effect=[False, state == "full"]),
+                patch.object(disk._reclaimer, "is_closing", state == "closing"),
+                patch.object(disk._worker, "submit", lambda job, done: done(job())),
                 patch.object(disk, "_begin_flush") as begin_flush,
                 patch.object(disk._reclaimer, "reclaim") as compact_tables,
             ):
                 disk.reclaim()
             assert begin_flush.called == (state == "due")
             assert compact_tables.called
+
+    asyncio.run(main())
+
+
+def test_timer_that_fires_just_before_closing_starts_no_flush(tmp_path):
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            await store(disk, deletes([0, 1]))
+
+        disk._flush_obsolete_files(1)
+        assert disk._flush is None
+
+    asyncio.run(main())
+
+
+def test_buffer_stays_in_memory_if_the_disk_is_exhausted_or_unreadable(tmp_path):
+    async def main():
+        async with database(tmp_path, rows([0, 1])) as disk:
+            disk.write([(b"0000", None)])
+            size = disk._buffer.bytes
+            for free, buffered in ((OSError(), 1), (size, 1), (size + 1, 0)):
+                disk.space._free_bytes = Mock(side_effect=repeat(free))
+                disk.reclaim_files()
+                assert len(disk._buffer) == buffered
+
+    asyncio.run(main())
+
+
+def test_growth_is_announced_at_intervals_that_include_the_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(leveldb, "GROWTH_BYTES", 1000)
+
+    async def main():
+        async with database(tmp_path) as disk:
+            disk.on_growth = Mock()
+            for in_tables, in_files, calls in ((500, 499, 0), (500, 500, 1), (999, 1000, 1)):
+                disk.space.written, disk.large_values.written_bytes = in_tables, in_files
+                disk._after_batch()
+                assert disk.on_growth.call_count == calls
+
+            disk.on_growth = None
+            disk.space.written += 1
+            disk._after_batch()
+
+    asyncio.run(main())
+
+
+def test_snapshot_keeps_a_file_that_is_written_while_it_is_taken(tmp_path):
+    async def main():
+        async with database(tmp_path) as disk:
+            take_snapshot = disk._db.snapshot
+
+            def write_and_take_snapshot():
+                disk._write_unsynced(rows([0, 1]).items())
+                return take_snapshot()
+
+            with patch.object(disk, "_db", Mock(wraps=disk._db, snapshot=write_and_take_snapshot)):
+                snapshot = disk.snapshot()
+            await store(disk, deletes([0, 1]))
+            await disk.space.flush()
+
+            assert dict(snapshot.range(*ALL)) == rows([0, 1])
+            snapshot.close()
 
     asyncio.run(main())

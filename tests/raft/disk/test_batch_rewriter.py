@@ -1,12 +1,16 @@
 """Tests the rewriter of batch files, with a writer thread whose jobs the test runs itself."""
 
+import errno
+import os
 from collections import deque
+from unittest.mock import Mock
 
 import pytest
 
 from raft.disk.large_values import batch_index, rewriter, store
 from raft.disk.large_values.batch_format import MAGIC
-from raft.disk.large_values.rewriter import RETRY_SECONDS, FileRewriter, RewriterParts
+from raft.disk.large_values.references import ValueDamaged
+from raft.disk.large_values.rewriter import AMPLE_BYTES, RETRY_SECONDS, FileRewriter, RewriterParts
 from tests.support.batch_files import DictDatabase, batch_files, deletes, flip_bit, rows
 
 
@@ -18,6 +22,7 @@ class RewrittenDatabase(DictDatabase):
         self.now = 0.0
         self.spare_bytes = 10**9
         self.can_run = True
+        self.has_snapshots = False
         self.jobs = deque()
         self.batches = self.releases = 0
         self.rewriter = FileRewriter(
@@ -27,6 +32,7 @@ class RewrittenDatabase(DictDatabase):
                 spare_bytes=lambda: self.spare_bytes,
                 submit=lambda job, done: self.jobs.append((job, done)),
                 can_run=lambda: self.can_run,
+                has_snapshots=lambda: self.has_snapshots,
                 release_files=self._release_files,
             )
         )
@@ -192,3 +198,51 @@ def test_failed_step_releases_nothing_and_is_not_repeated(db):
     done(OSError("the database has failed"))
 
     assert (db.releases, db.rewriter.pending_steps) == (0, 0)
+
+
+def test_flush_merges_files_unless_the_database_is_unusable_or_has_snapshots(db, monkeypatch):
+    monkeypatch.setattr(batch_index, "SMALL_FILES_MAX", 1)
+
+    for can_run, has_snapshots, files in ((False, False, 3), (True, True, 3), (True, False, 1)):
+        db.can_run, db.has_snapshots = can_run, has_snapshots
+        db.rewriter.before_flush()
+        assert len(db.indexed_files()) == files
+
+
+@pytest.mark.parametrize(
+    ("spare_bytes", "is_short"), [(AMPLE_BYTES - 1, True), (AMPLE_BYTES, False)]
+)
+def test_step_reports_whether_space_is_short(db, spare_bytes, is_short):
+    db.spare_bytes = spare_bytes
+    assert not db.rewriter.is_space_short
+
+    db.step(keep_full_files=False)
+    assert db.rewriter.is_space_short == is_short
+
+
+def test_values_that_move_into_compressed_tables_need_twice_the_space(db):
+    db.large.is_compressed, db.spare_bytes = True, 800
+
+    assert db.step(keep_full_files=False) == (0, db.originals[1:])
+
+
+def test_step_takes_no_file_without_a_free_descriptor(db, monkeypatch):
+    monkeypatch.setattr(
+        rewriter, "read_catalog", Mock(side_effect=[ValueDamaged(os.strerror(errno.EMFILE))])
+    )
+
+    assert db.step() == (0, db.originals)
+
+
+def test_step_copies_nothing_if_the_free_space_is_unknown(db):
+    db.rewriter = FileRewriter(db.rewriter._parts._replace(spare_bytes=Mock(side_effect=OSError)))
+
+    assert db.step(keep_full_files=False) == (0, db.originals)
+
+
+def test_merge_releases_its_files_although_it_frees_no_dead_space(db, monkeypatch):
+    monkeypatch.setattr(batch_index, "SMALL_FILES_MAX", 1)
+    db.rewriter.after_write(merge=True)
+    db.run_job()
+
+    assert db.releases == 1

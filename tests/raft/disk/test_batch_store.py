@@ -1,10 +1,11 @@
 """Tests `fill_batch` and `LargeValues` without LevelDB and its threads."""
 
 import asyncio
+import errno
 import os
 import shutil
 from dataclasses import replace
-from itertools import product
+from itertools import permutations, product
 from types import SimpleNamespace
 
 import pytest
@@ -81,6 +82,7 @@ def test_size_decides_where_a_value_is_stored(db, value, files, wal_bytes):
     assert (size, deleted) == (2 * RECORD_BYTES + len(b"key") + wal_bytes, int(value is None))
     assert db.large.files_on_disk() == db.large.needed.keys() == files
     assert db.large.used == bool(files)
+    assert db.large.written_bytes == (len(value) if files else 0)
     assert db.contents().get(b"key") == value
 
 
@@ -161,22 +163,55 @@ def test_retired_files_stay_until_that_is_durable(db):
     asyncio.run(main())
 
 
-def test_retired_file_stays_until_all_earlier_views_are_closed(db):
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_retired_file_stays_exactly_while_a_view_can_read_it(db, order):
     async def main():
-        large, views = db.large, []
-        for count in (1, 2, 3):
-            db.write(rows([0, 1]))
-            views.append(large.open_view())
-            delete_batch_files(db)
-            large.mark_durable()
-            assert len(await files_after_removal(large)) == count
+        large, readable = db.large, {}
+        for first in (0, 2, 4):
+            db.write(rows([first, first + 1]))
+            readable[large.open_view()] = large.files_on_disk()
+        db.write(rows([6, 7]))
+        delete_batch_files(db)
+        large.mark_durable()
+        views = list(readable)
+        assert await files_after_removal(large) == readable[views[-1]]
 
         large.open_view()
-        for view, count in ((views[1], 3), (views[0], 1), (views[2], 0)):
-            large.close_view(view)
-            assert len(await files_after_removal(large)) == count
+        for position in order:
+            large.close_view(views[position])
+            del readable[views[position]]
+            assert await files_after_removal(large) == set().union(*readable.values())
+        assert not large._waiting
 
     asyncio.run(main())
+
+
+def test_one_pass_deletes_the_files_of_all_closed_views(db):
+    async def main():
+        for _ in range(2):
+            db.write(rows([0, 1]))
+            db.large.open_view()
+            delete_batch_files(db)
+            db.large.mark_durable()
+            db.large.remove_obsolete()
+        assert db.large._remover is None
+
+        db.large._views.clear()  # as if another thread were in the middle of `close_view`
+        db.large._remove_unneeded()
+        assert not await files_after_removal(db.large)
+
+    asyncio.run(main())
+
+
+def test_batch_fails_if_the_entry_of_a_values_own_file_cannot_be_synced(db, monkeypatch):
+    def fail(directory):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), directory)
+
+    monkeypatch.setattr(store, "sync_directory", fail)
+    db.write(rows([0, 1]))
+    assert db.stored == rows([0, 1])
+    with pytest.raises(OSError, match="open files"):
+        db.write(rows([0, 1]) | rows([2], 1000))
 
 
 def test_restart_deletes_only_orphans_and_continues_after_the_highest_number(db):
