@@ -7,6 +7,7 @@ import shutil
 from dataclasses import replace
 from itertools import permutations, product
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -351,3 +352,17 @@ def test_view_that_outlives_its_database_deletes_nothing(db):
         assert await files_after_removal(db.large) == {BATCH_FLAG + 1}
 
     asyncio.run(main())
+
+
+def test_closing_waits_for_a_running_deletion(db, monkeypatch):
+    db.write(rows([0, 1]))
+    db.stored.clear()
+    db.restart()
+    monkeypatch.setattr(store, "StorageThread", lambda target, **_: Mock(join=target))
+
+    db.large.remove_orphans()
+    assert db.large.is_removing
+    db.large.close()
+
+    assert not db.large.is_removing
+    assert not db.large.files_on_disk()
