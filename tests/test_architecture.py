@@ -42,6 +42,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "lupa": ("shardkv/redis/commands/lua.py",),
     "fsspec": ("shardkv/filesystem.py", "shardkv/cluster/backup/history/remote.py"),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
+    "zlib_ng": ("raft/checksum.py",),
     "uvloop": ("shardkv/process/event_loop.py",),
     "socket": (
         "labrpc/grpc/*",

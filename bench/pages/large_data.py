@@ -60,8 +60,8 @@ STEP_TEXTS: Final = {
 SIZING: Final = """\
 The table gives seconds per gigabyte of values, in a cluster whose three nodes each start with all
 of the data. The times include fixed costs, such as starting a process, which weigh more in small
-runs. A restart depends on the data size only if the follower needs a snapshot, and otherwise on the
-writes that it missed. A backup's default `--rate` and the default
+runs. A restart verifies all of the node's data, and then fetches the writes that it missed or a
+snapshot. A backup's default `--rate` and the default
 [move budget](operations.md#speed-up-a-move) are lower than those used here.
 """
 

@@ -31,10 +31,10 @@ from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 import msgpack
 
+from raft.checksum import crc32
 from raft.core.codec import decode_membership, encode_membership
 from raft.errors import BadMessage, DataUnusable
 from raft.types import (

@@ -4,10 +4,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from hashlib import blake2b
 from struct import Struct
 from typing import Final
-from zlib import crc32
 
 import msgpack
 
+from raft.checksum import crc32
 from raft.disk.records import group_key
 from raft.disk.state_rows import (
     PROGRESS,

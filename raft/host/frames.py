@@ -18,10 +18,10 @@ counts it, using the error's text as a metric label value. Frames are never unpi
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 import msgpack
 
+from raft.checksum import crc32
 from raft.core.codec import (
     HEARTBEAT_WIRE_FIELDS,
     decode_message,

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
-from zlib import crc32
 
 import msgpack
 
+from raft.checksum import crc32
 from raft.disk.large_values.references import Reference, read_content
 
 MAGIC: Final = b"shardkv batch 1\n"

@@ -3,6 +3,7 @@
 import os
 from threading import Lock
 from typing import Final
+from weakref import WeakSet
 
 from labrpc.system.descriptors import close_now
 from labrpc.system.resources import open_file_limit
@@ -36,6 +37,7 @@ class OpenFiles:
         self._lock = Lock()
         self.get: Final = self._files.get
         """Returns a file if it is open. This takes no lock."""
+        _caches.add(self)
 
     def open(self, number: int, name: str) -> OpenFile:
         """Open a file and keep it open. The caller must ensure that it is not being deleted."""
@@ -66,3 +68,15 @@ class OpenFiles:
         with self._lock:
             self._files_max = 0
             self._files.clear()
+
+
+_caches: Final[WeakSet[OpenFiles]] = WeakSet()
+
+
+def _close_in_child() -> None:
+    """Keep a forked child from retaining the disk space of files that its parent deletes."""
+    for cache in _caches:
+        cache._files.clear()  # A thread that does not exist here may hold the lock.
+
+
+os.register_at_fork(after_in_child=_close_in_child)

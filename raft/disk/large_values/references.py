@@ -6,7 +6,8 @@ from io import FileIO
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
-from zlib import crc32
+
+from raft.checksum import crc32
 
 DIRECTORY: Final = "large"
 REFERENCE_PREFIX: Final = b"\xf1shardkv large\xff\x01"

@@ -12,11 +12,11 @@ from struct import Struct
 from sys import maxsize
 from threading import Thread
 from typing import Final, NamedTuple, NoReturn
-from zlib import crc32
 
 from labrpc.system.durability import sync_directory, sync_file
 from labrpc.system.threads import StorageThread
 from raft import file_checks
+from raft.checksum import crc32
 from raft.disk.large_values.batch_format import Catalog, encode_file, read_catalog
 from raft.disk.large_values.batch_index import BatchFile, BatchIndex, draw_samples
 from raft.disk.large_values.links import HEAD_BYTES, RecentValueFiles, ValueFile, describe_file
@@ -54,6 +54,8 @@ DEAD_SECONDS: Final = 600.0
 """Flush after this long if fewer bytes are waiting. Each flush adds about 250 bytes to LevelDB's
 MANIFEST, which is rewritten only at startup. At this interval that is 13 MB per year.
 """
+WRITE_BYTES: Final = 256 * 1024
+"""The size of each write to a batch file. A buffer of this size stays in the CPU cache."""
 OPEN_MAX: Final = 16
 """Maximum number of files written before they are synced, which limits open file descriptors."""
 SIZE_PREFIX_BYTES: Final = 28
@@ -221,7 +223,7 @@ class LargeValues:
             log.debug("storing a batch in LevelDB, because no file can be created: %s", error)
             return False
         pieces, catalog, location = encode_file(number, rows)
-        with open(file.descriptor, "wb", buffering=MIB, closefd=False) as stream:
+        with open(file.descriptor, "wb", buffering=WRITE_BYTES, closefd=False) as stream:
             stream.writelines(pieces)
         sync_file(file.descriptor)
         if not self._sync_new_entry():

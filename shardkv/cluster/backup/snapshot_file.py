@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, Self
-from zlib import crc32
 
+from raft.checksum import crc32
 from raft.disk.state_snapshots import chunk_fields
 from raft.errors import BadChunk
 from shardctrler.types import CONTROLLER

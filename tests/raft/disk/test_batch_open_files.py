@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -61,3 +63,22 @@ def test_cache_is_emptied_only_if_the_process_is_out_of_descriptors(tmp_path, mo
     monkeypatch.setattr(open_files, "os", SimpleNamespace(**vars(os) | {"open": open_one_at_most}))
     files.open(2, __file__)
     assert cached(files) == [2]
+
+
+FORK = """
+import os
+from labrpc.system.descriptors import open_descriptors
+from raft.disk.large_values.open_files import OpenFiles
+
+cache = OpenFiles(1)
+before = len(list(open_descriptors()))
+cache.open(1, os.devnull)
+if os.fork():
+    os.wait()
+print(len(list(open_descriptors())) - before)
+"""
+
+
+@pytest.mark.slow
+def test_forked_child_closes_the_files_and_its_parent_keeps_them():
+    assert subprocess.check_output([sys.executable, "-c", FORK]).split() == [b"0", b"1"]
