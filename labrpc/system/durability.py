@@ -8,12 +8,15 @@ import errno
 import os
 import sys
 from pathlib import Path
+from typing import Final
 
 from labrpc.system.descriptors import close_now
 from labrpc.system.support import UNSUPPORTED_ERRORS
 
 if sys.platform == "darwin":
     import fcntl
+
+UNSYNCED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 def sync_file(descriptor: int) -> None:
@@ -46,3 +49,20 @@ def sync_directory(path: Path) -> None:
         sync_file(directory)
     finally:
         close_now(directory)
+
+
+class PeriodicSync:
+    """Syncs a large file while it is being written. The writer must still sync it at the end.
+
+    One sync of hundreds of megabytes would delay the writes of a node on the same disk by a second.
+    """
+
+    def __init__(self) -> None:
+        self._unsynced_bytes = 0
+
+    def record_write(self, descriptor: int, size: int) -> None:
+        """Count `size` written bytes, and sync the file if that is due."""
+        self._unsynced_bytes += size
+        if self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
+            self._unsynced_bytes = 0
+            sync_data(descriptor)

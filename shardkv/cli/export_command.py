@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
-from labrpc.system.durability import sync_file
+from labrpc.system.durability import PeriodicSync, sync_file
 from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
@@ -166,6 +166,7 @@ class _NewFile(Output):
             self._created_directory = True
         self._directory = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._file: BinaryIO | None = None
+        self._sync = PeriodicSync()
         try:
             if _exists(NAME, self._directory):
                 raise self._exists_error()
@@ -181,6 +182,7 @@ class _NewFile(Output):
         rest = memoryview(data)
         while rest:
             rest = rest[self._file.write(rest) :]
+        self._sync.record_write(self._file.fileno(), len(data))
 
     def finish(self) -> None:
         assert self._file is not None, "the file was already discarded"

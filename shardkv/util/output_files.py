@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from labrpc.system import descriptors
-from labrpc.system.durability import sync_file
+from labrpc.system.durability import PeriodicSync, sync_file
 from labrpc.system.files import allocate, copy_owner
 from labrpc.system.sockets import unix_family
 from raft import file_checks
@@ -213,6 +213,7 @@ class _Replacement(Output):
 
     def __init__(self, target: Path) -> None:
         self._target = target
+        self._sync = PeriodicSync()
         self._old: os.stat_result | None = None
         with suppress(FileNotFoundError):
             self._old = target.stat()
@@ -247,6 +248,8 @@ class _Replacement(Output):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self._file.write(data)
+        if self._old is not None:  # `finish` syncs only a file that replaces another.
+            self._sync.record_write(self._file.fileno(), len(data))
 
     def finish(self) -> None:
         self._file.flush()

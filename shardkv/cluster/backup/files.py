@@ -25,7 +25,7 @@ from pathlib import Path
 from struct import Struct
 from typing import IO, Final
 
-from labrpc.system.durability import sync_directory, sync_file
+from labrpc.system.durability import PeriodicSync, sync_directory, sync_file
 from raft import file_checks
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
@@ -102,6 +102,7 @@ class BackupWriter:
         self._leftovers()  # Check before locking, which creates a file there.
         self._lock = lock_staging(self._staging / LOCK, "writing a backup", os.O_NOFOLLOW)
         self._files: dict[GroupId, IO[bytes]] = {}
+        self._syncs: dict[GroupId, PeriodicSync] = {}
         self._hashes: dict[GroupId, hashlib._Hash] = {}
         self._sizes: dict[GroupId, int] = {}
         try:
@@ -127,6 +128,7 @@ class BackupWriter:
             old.close()
             (self._staging / file_name(gid)).unlink()  # `settle_cut` may still be reading it.
         self._files[gid] = (self._staging / file_name(gid)).open("wb")
+        self._syncs[gid] = PeriodicSync()
         self._hashes[gid], self._sizes[gid] = hashlib.sha256(), 0
         self._write(gid, HEADER)
 
@@ -143,6 +145,7 @@ class BackupWriter:
 
     def _write(self, gid: GroupId, data: bytes) -> None:
         self._files[gid].write(data)
+        self._syncs[gid].record_write(self._files[gid].fileno(), len(data))
         self._hashes[gid].update(data)
         self._sizes[gid] += len(data)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final, Protocol
 
-from labrpc.system.durability import sync_directory, sync_file
+from labrpc.system.durability import PeriodicSync, sync_directory, sync_file
 from raft import file_checks
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.manifest import NAME as MANIFEST
@@ -126,9 +126,11 @@ class _LocalFile:
         self._partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}{files.PARTIAL}")
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         self._file = os.fdopen(os.open(self._partial, flags, 0o600), "wb")
+        self._sync = PeriodicSync()
 
     def write(self, data: bytes) -> None:
         self._file.write(data)
+        self._sync.record_write(self._file.fileno(), len(data))
 
     def commit(self) -> None:
         self._file.flush()
