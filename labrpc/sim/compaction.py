@@ -7,7 +7,7 @@ from typing import Final
 
 STOP_BYTES: Final = 16 * 1024 * 1024
 FREE_SHARE: Final = 0.25
-"""A backlog up to this share of the limit is no debt. A stop lasts until it is that small again."""
+"""Debt starts above this share of the limit. Stopped writes resume once the backlog falls to it."""
 STEP_SECONDS: Final = 0.05
 
 

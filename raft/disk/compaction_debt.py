@@ -33,7 +33,7 @@ MEMTABLE: Final = "memtable"
 WRITE_QUEUE: Final = "write_queue"
 
 TABLES_FREE: Final = 6
-"""Level-0 tables that are no debt. Compacting many of them together rewrites less data."""
+"""Debt starts above this many level-0 tables. Compacting several together rewrites less data."""
 TABLES_STOP: Final = 12
 """LevelDB's `kL0_StopWritesTrigger`."""
 WAL_SHARE_FREE: Final = 0.1
