@@ -273,6 +273,9 @@ async def _show_once(request: Request) -> list[str]:
             # A migration, a leader change or a restart causes brief errors, so check again.
             await asyncio.sleep(WATCH_SECONDS)
             snapshot = await _fetch_status_view(conn)
+        elif any(one.kind is Kind.NODE_DOWN for one in snapshot.findings):
+            # On a busy machine, a node or this process can miss a single deadline.
+            snapshot = await _fetch_status_view(conn)
     if request.as_json:
         print_json(snapshot.as_json())
     else:
