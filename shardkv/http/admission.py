@@ -86,13 +86,15 @@ class HttpAdmission:
         """Record that a request has to wait, and return the source whose share it uses.
 
         Connections do not identify clients, because a client opens one per concurrent request.
+        Small requests have their own share, so that they do not queue behind uploads.
         """
         now, peer = self.loop.time(), request.connection.peer
         if now - self._waited_at > EPISODE_GAP_SECONDS:
             self._episode_started_at = now
         self._waited_at = now
         is_established = peer.opened_at < self._episode_started_at - ESTABLISHED_SECONDS
-        return peer.address, user, class_of_path(request.path), is_established
+        is_small = request.body_bytes < BYTES_PER_COST
+        return peer.address, user, class_of_path(request.path), is_small, is_established
 
 
 def class_of_path(path: bytes) -> int:

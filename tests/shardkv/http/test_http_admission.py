@@ -272,3 +272,22 @@ def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements(
         assert acceptor.rejection(b"HEAD /kv/k") == head + b"\r\n\r\n"
 
     run(main())
+
+
+def test_a_small_write_does_not_queue_behind_large_ones_from_the_same_address(tmp_path):
+    async def scenario(world):
+        finished = []
+
+        async def put(key, value):
+            assert (await world.http.ask("PUT", f"/kv/{key}", value, OCTETS)).status == 204
+            finished.append(key)
+
+        with saturated(world, free=1):
+            large = asyncio.gather(*(put(f"large{n}", bytes(50_000)) for n in range(12)))
+            await asyncio.sleep(0.001)
+            await put("small", b"v")
+            await large
+
+        assert finished.index("small") <= 2
+
+    with_world(tmp_path, scenario)
