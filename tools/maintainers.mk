@@ -8,7 +8,7 @@ WEB_SECONDS_MAX ?= 600
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \
 	coverage traces scorecard scorecard-check config http-docs constraints lint-workflows web ci-web proto ci-fast \
-	ci-fast-again dist gate-tests release-status signals drills lint-platforms ci-install ci-macos test-paused
+	ci-fast-again dist gate-tests timing-tests release-status signals drills lint-platforms ci-install ci-macos test-paused
 
 # The `*-again` targets make the retry that CI makes by itself (tests/support/strict.py). They fail without
 # running a test unless every failure of the last run was a timeout in a test of real processes.
@@ -43,7 +43,10 @@ $(VENV)/.s3: $(DEV_STAMP)
 		&& touch $@ || echo 'MinIO is missing, so the tests of s3:// backups will be skipped' >&2
 
 gate-tests: $(VENV)/.frames $(VENV)/.proto  ## run the `release` tests that belong to the CI gate
-	$(RELEASE_TESTS) -m 'gate and not quick' -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
+	$(RELEASE_TESTS) -m 'gate and not (quick or timing)' -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
+
+timing-tests: $(DEV_STAMP)  ## run the gate's `release` tests that depend on real timing, one at a time
+	$(RELEASE_TESTS) -m 'gate and timing and not quick' --durations=5 $(PYTEST_ARGS)
 
 release-tests: $(VENV)/.frames $(VENV)/.proto $(VENV)/.queues $(VENV)/.s3  ## run the tests marked `release`
 	$(RELEASE_TESTS) -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)

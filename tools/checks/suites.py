@@ -26,6 +26,7 @@ GATE: Final = (
     Suite("test", "make test"),
     Suite("slow-tests", "make slow-tests"),
     Suite("gate-tests", "make gate-tests"),
+    Suite("timing-tests", "make timing-tests"),
     Suite(
         "demo", ".venv/bin/python -m pytest -q -m release tests/processes/test_readme.py -k demo"
     ),

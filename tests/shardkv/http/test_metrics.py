@@ -216,15 +216,20 @@ def test_every_alert_is_tested_and_its_tests_can_fail(tmp_path: Path) -> None:
     rules: Any = YAML(typ="safe").load(text)
     alerts = [rule["alert"] for group in rules["groups"] for rule in group["rules"]]
     assert [name for name in alerts if f"alertname: {name}" not in tests] == []
-    (tmp_path / "alerts_test.yaml").write_text(tests)
+    yaml = YAML(typ="safe")
+    document = yaml.load(tests)
     for name in alerts:
+        own_tests = [test for test in document["tests"] if name in str(test)]
+        yaml.dump({**document, "tests": own_tests}, tmp_path / "alerts_test.yaml")
         before, _, rest = text.partition(f"- alert: {name}\n")
         body, mark, after = rest.partition("- alert: ")
         turned = re.sub(r"(==|>|<)(?= [0-9.e]+\n)", lambda found: TURNED[found[1]], body)
         assert turned != body, name
         broken = before + f"- alert: {name}\n" + turned + mark + after
         (tmp_path / "alerts.yaml").write_text(broken)
-        assert promtool("test", "rules", "alerts_test.yaml", directory=tmp_path).returncode, name
+        result = promtool("test", "rules", "alerts_test.yaml", directory=tmp_path)
+        assert result.returncode, name
+        assert f"alertname: {name}" in result.stdout + result.stderr
 
 
 TURNED = {"==": "!=", ">": "<", "<": ">"}
