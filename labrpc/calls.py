@@ -17,6 +17,12 @@ CONTROL: Final = 3
 """Work that never waits for admission, because delaying it would lose a lock or block others."""
 
 
+class ControlMethod(str):
+    """A method name that gives a call on a blocking connection the priority `CONTROL`."""
+
+    __slots__ = ()
+
+
 class AnnotatedMethod(str):
     """The method name of one call, together with what the caller needs from that call.
 

@@ -36,6 +36,7 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from labrpc.calls import CONTROL, ControlMethod
 from labrpc.clock import monotonic
 from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address
@@ -123,6 +124,15 @@ class CallingThread:
         # An operation gets a future of its own only if it reaches the engine.
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
+
+    @property
+    def pool(self) -> "BlockingPool":
+        return self._pool
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether a call by one more thread would use the engine."""
+        return len(self._threads) >= THREADS_MAX
 
     def get(
         self,
@@ -245,6 +255,12 @@ class CallingThread:
             )  # fmt: skip
         else:
             self._write(Op.DELETE, key, b"", None, if_version, session, idempotency_key, timeout)
+
+    def delete_as_control(self, key: bytes, version: KeyVersion, timeout: float) -> None:
+        """Delete a key if it has this version, without waiting for admission."""
+        pending = Pending(self._unsent, key, _DELETE, b"", version)
+        pending.priority = CONTROL
+        self._hints.record_write(key, self._run(self._engine, pending, timeout), True)
 
     def add(
         self,
@@ -377,7 +393,8 @@ class CallingThread:
             wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
             is_replaced = partial(self._is_replaced, link.gid, leader, started)
             late_seconds = int(seconds) + 1 if seconds > wait else 0
-            body = connection.call(link.method, frame, wait, is_replaced, late_seconds)
+            method = ControlMethod(link.method) if pending.priority == CONTROL else link.method
+            body = connection.call(method, frame, wait, is_replaced, late_seconds)
             reply = link.decode(batch, body)
             if (latency := connection.used_at - started) > LATE_SECONDS_MIN:
                 self._call_soon(self._leaders.record_slow_reply, link.gid, latency)

@@ -458,6 +458,14 @@ class RunningStore(Generic[Client]):
                 raise
         return self._wait_for(result)
 
+    def can_block(self) -> bool:
+        """Return whether the store is open, and this thread may wait for the real network."""
+        return (
+            self._is_usable()
+            and simulation_hooks.simulator is None
+            and not _must_not_wait_for(self._thread)
+        )
+
     def yield_gil(self) -> None:
         """Let other threads run if one is in a call, which needs the GIL several times.
 

@@ -32,6 +32,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from labrpc.address_book import Peer
+from labrpc.calls import CONTROL, ControlMethod
 from labrpc.clock import monotonic
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
@@ -309,10 +310,12 @@ class BlockingConnection:
 # request. Protobuf parses everything else.
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=1024, typed=True)
 def _request_head(number: int, method: str, timeout: float, size: int) -> bytes:
     """Return the bytes that precede a request's body of `size` bytes on the wire."""
     request = wire.Request(id=number, method=method, deadline_ms=int(timeout * 1000) + 1)
+    if isinstance(method, ControlMethod):
+        request.priority, request.remaining_ms = CONTROL, request.deadline_ms
     head = large_head(REQUESTS, request, REQUEST_BODY, size)
     return LENGTH.pack(len(head) + size) + head
 
