@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -62,10 +63,22 @@ class Build:
         about["commit"] = "" if "site-packages" in source.parts else commit_of(source)
         return cls(python, interpreter, about, etcd, checkout)
 
+    @classmethod
+    def at(cls, path: Path) -> "Build":
+        """Return the build of a virtualenv, or of a source tree that runs in this virtualenv."""
+        if (path / "shardkv/__init__.py").exists():
+            return cls.of(Path(sys.prefix), checkout=path)
+        return cls.of(path)
+
+    @property
+    def python_command(self) -> tuple[str, ...]:
+        """This build's Python. `-P` keeps sources in the current directory from shadowing it."""
+        return _python_command(self.python, self.checkout)
+
     @property
     def program(self) -> tuple[str, ...]:
-        """The `shardkv` command. `-P` keeps sources in the current directory from shadowing it."""
-        return *_python_command(self.python, self.checkout), "-m", "shardkv"
+        """The `shardkv` command."""
+        return *self.python_command, "-m", "shardkv"
 
     def etcd_python(self) -> Path:
         """Return a Python with etcd's client on this build's interpreter; install it if needed."""

@@ -28,6 +28,11 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS_A_SECOND
 
 
+def precise_cpu_seconds(pid: int) -> float:
+    """Like `cpu_seconds`, but read the process's CPU clock, which is finer than /proc."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def memory_megabytes(pid: int, name: str = "RssAnon") -> float:
     """Return the resident memory of a process in MB (10^6 bytes).
 

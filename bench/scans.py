@@ -5,7 +5,6 @@ import contextlib
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 from bench.builds import BenchmarkError, Build
 from bench.cluster import cluster
+from bench.measuring import precise_cpu_seconds
 from bench.stores import ETCD, HOST, OURS, Etcd, require_programs
 
 BASELINE: Final = "baseline"
@@ -20,10 +20,20 @@ WORKER: Final = Path(__file__).parent / "generators/scan_worker.py"
 
 
 class Client:
-    """A `scan_worker.py` process."""
+    """A `scan_worker.py` or `single_client_worker.py` process."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self._process = process
+
+    @classmethod
+    @contextlib.contextmanager
+    def started(cls, command: Sequence[str]) -> Iterator["Client"]:
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
+            try:
+                yield cls(process)
+            finally:
+                process.kill()
 
     def call(self, *command: object) -> Any:
         return self._exchange(json.dumps(command))
@@ -53,8 +63,7 @@ class Store:
     other: Client
 
     def node_cpu_seconds(self) -> float:
-        """Return the nodes' CPU time from their CPU clocks, which are finer than /proc's."""
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids)
+        return sum(map(precise_cpu_seconds, self.pids))
 
 
 def add_options(parser: argparse.ArgumentParser, out: str) -> None:
@@ -94,14 +103,8 @@ def started(name: str, build: Build, groups: int) -> Iterator[Store]:
         else:
             running = stack.enter_context(cluster("--groups", str(groups), program=build.program))
             pids, python, addresses = running.pids, build.python, list(running.endpoints)
-        clients = []
-        for _ in range(2):
-            command = [str(python), "-P", str(WORKER), name, *addresses]
-            process = stack.enter_context(
-                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            )
-            stack.callback(process.kill)
-            clients.append(Client(process))
+        command = [str(python), "-P", str(WORKER), name, *addresses]
+        clients = [stack.enter_context(Client.started(command)) for _ in range(2)]
         store = Store(pids, *clients)
         store.other.call("load", "live/", 500)  # This opens its sessions.
         yield store
