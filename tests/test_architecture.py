@@ -104,6 +104,7 @@ NOT_SIMULATED: Final = (
     "shardkv/cluster/backup/history/targets.py",
     "shardkv/cluster/backup/replication.py",
     "shardkv/cluster/backup/restore.py",
+    "shardkv/client/blocking_transactions.py",
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/dropped_stores.py",

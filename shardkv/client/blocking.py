@@ -7,7 +7,8 @@ type checkers, editors and `help`:
     class Store:
         put = blocking(Clerk.put)
 
-A transaction function runs in the caller's thread. Only its reads and its commit run on the loop.
+A transaction function runs in the caller's thread. So do its reads and its commit, if the client
+has `DirectCalls`.
 """
 
 import inspect
@@ -25,21 +26,33 @@ from collections.abc import (
 from contextlib import suppress
 from functools import partial, wraps
 from types import GenericAlias
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, get_args
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    get_args,
+)
 
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.txn.optimistic import (
     BufferedWrites,
+    CommitRequest,
     ReadWriteSet,
     RetryPolicy,
     TransactionStore,
     build_commit,
+    must_yield,
     release_turn,
     try_commit,
     wait_for_turn,
 )
-from shardkv.errors import Closed, InvalidArgument, ShardKVError
+from shardkv.errors import CheckFailed, Closed, InvalidArgument, ShardKVError
 from shardkv.types import Row
 
 P = ParamSpec("P")
@@ -113,13 +126,14 @@ def blocking_with_iterables(
 
     @wraps(call)
     def method(wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        materialized = {name: _materialize(value) for name, value in kwargs.items()}
-        return blocking_call(wrapper, *map(_materialize, arguments), **materialized)
+        materialized = {name: materialize(value) for name, value in kwargs.items()}
+        return blocking_call(wrapper, *map(materialize, arguments), **materialized)
 
     return method
 
 
-def _materialize(argument: object) -> object:
+def materialize(argument: object) -> object:
+    """Consume an argument if it is a lazy iterable, and return its items."""
     if isinstance(argument, _MATERIALIZED) or not isinstance(argument, Iterable):
         return argument
     return dict(argument) if isinstance(argument, Mapping) else tuple(argument)
@@ -199,11 +213,21 @@ class Transaction(BufferedWrites):
         return super()._checked_set()
 
 
+class DirectCalls(NamedTuple):
+    """A client's blocking `get_row` and `txn`, which avoid the event loop when they can."""
+
+    get_row: Callable[..., Row]
+    txn: Callable[..., object]
+    are_usable: Callable[[], bool]
+    """False after a fork or a close, for which the `LoopCaller` raises the error."""
+
+
 def transact(
     on_loop: LoopCaller,
     clerk: TransactionStore,
     function: Callable[[Transaction], T],
     timeout: float | None,
+    direct: DirectCalls | None = None,
 ) -> T:
     """Run a transaction function in this thread. See `optimistic.transact`."""
     retry_policy = clerk._internals.retry_policy(timeout)
@@ -212,6 +236,8 @@ def transact(
 
     def read(key: bytes) -> Row:
         try:
+            if direct is not None and direct.are_usable():
+                return direct.get_row(key, timeout=retry_policy.remaining)
             return on_loop(clerk.get_row, key, timeout=retry_policy.remaining)
         except Exception as error:  # Including one that another greenlet has thrown into this one.
             raised_in_reads.append(error)
@@ -239,7 +265,7 @@ def transact(
             finally:
                 rw_set.finish()
             request = build_commit(rw_set, failure)
-            if request is None or on_loop(try_commit, clerk, request, retry_policy):
+            if request is None or _try_commit(on_loop, clerk, direct, request, retry_policy):
                 if failure is not None:
                     raise failure
                 return result
@@ -248,6 +274,25 @@ def transact(
     finally:
         if has_waited:
             _release_turn(on_loop, clerk, retry_policy)
+
+
+def _try_commit(
+    on_loop: LoopCaller,
+    clerk: TransactionStore,
+    direct: DirectCalls | None,
+    request: CommitRequest,
+    retry_policy: RetryPolicy,
+) -> bool:
+    """Try to commit an attempt, and return whether it succeeded."""
+    if direct is None or not direct.are_usable():
+        return on_loop(try_commit, clerk, request, retry_policy)
+    if must_yield(clerk._internals.key_queues, request, retry_policy):
+        return False
+    try:
+        direct.txn(*request, timeout=retry_policy.remaining)
+    except CheckFailed:
+        return False
+    return True
 
 
 def _release_turn(on_loop: LoopCaller, clerk: TransactionStore, retry_policy: RetryPolicy) -> None:

@@ -8,11 +8,12 @@ thread makes the *first attempt* of an operation on its own, with three things t
 - for a write, the shard's session from the engine (`Operations.borrow_session`).
 
 If one of them is not available, the engine runs the whole operation. If the attempt does not end in
-success or a version mismatch, the engine continues from its outcome (`Operations.resume`), exactly
+success or a failed condition, the engine continues from its outcome (`Operations.resume`), exactly
 as if it had sent the frame itself. Retries, redirects, leader changes, shard moves and their errors
 therefore exist only in the engine. While a reply is late, the event loop looks for a new leader
 (`engine/leaders.py`), and the attempt ends if it finds one. While the leader is saturated, a get
-may try a follower first (`follower_reads.py`).
+may try a follower first (`follower_reads.py`). A transaction within one group is sent like any
+other write (`blocking_transactions.py`).
 
 Invariants:
 
@@ -43,6 +44,7 @@ from labrpc.transport import Address
 from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller
+from shardkv.client.blocking_transactions import BlockingTransactions
 from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import (
     build_write,
@@ -58,10 +60,15 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
-from shardkv.client.txn.transaction import TransactionPending, Write, to_wire_write
+from shardkv.client.txn.transaction import (
+    TransactionPending,
+    Write,
+    to_wire_write,
+    translate_rejection,
+)
 from shardkv.consistency import ALL, Consistency, allows_hinted_write, reading
-from shardkv.errors import ShardKVError, error_of
-from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
+from shardkv.errors import OF_A_TRANSACTION, ShardKVError, error_of
+from shardkv.protocol.commands import IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
@@ -81,7 +88,7 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE  # Enum lookups are slow.
 _PUT: Final = Op.PUT
 _DELETE: Final = Op.DELETE
 _OK: Final = Code.OK
-_FINAL: Final = (Code.OK, Code.VERSION_MISMATCH)
+_FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, *OF_A_TRANSACTION)
 _NOT_SENT: Final = object()
 """The result of an attempt that could not borrow what it needs."""
 
@@ -113,7 +120,6 @@ class CallingThread:
         self._cluster = clerk.session().cluster
         self._engine, self._hints = clerk._internals.engine, clerk._internals.hints
         self._seconds = self._engine.resolve_timeout(None)
-        self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = self._engine.shared.tracer, self._engine.shared.contexts
         self._leaders = self._engine.shared.leaders
         self._threads: set[int] = set()  # Threads that are currently in a call.
@@ -124,6 +130,7 @@ class CallingThread:
         # An operation gets a future of its own only if it reaches the engine.
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
+        self.transactions = BlockingTransactions(clerk, self._run, on_loop, self._unsent)
 
     @property
     def pool(self) -> "BlockingPool":
@@ -311,11 +318,7 @@ class CallingThread:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
         pending.idempotency_key, pending.read_session = token, check_session(session, self._cluster)
-        kind = one.ttl_ms is not None, needs_fine_grained_ttl(pending.writes)
-        engine = self._transaction_engines.get(kind)
-        if engine is None:
-            engine = self._transaction_engines[kind] = self._on_loop(self._engine_for, one)
-        done: TxnResult = self._run(engine, pending, timeout)
+        done: TxnResult = self._run(self.transactions.engine_for(pending), pending, timeout)
         return done
 
     # Running an operation
@@ -423,6 +426,8 @@ class CallingThread:
                 link.update_read_sessions(batch, reply)
                 if result.code is _OK:
                     return pending.parse_result(result)
+                if isinstance(pending, TransactionPending):
+                    result = translate_rejection(pending.parts, result)
                 error = error_of(result, shard=pending.shard, group=link.gid)
                 assert error is not None, result
                 raise error
@@ -441,9 +446,6 @@ class CallingThread:
             self._loop.call_soon_threadsafe(function, *arguments)
 
     # On the event loop
-
-    async def _engine_for(self, one: Write) -> Operations:
-        return self._clerk._internals.engine_for((one,))
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

@@ -41,6 +41,7 @@ from shardkv.client.txn.transaction import (
     to_operations,
     to_wire_check,
     to_wire_write,
+    transaction_method,
 )
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
@@ -384,9 +385,13 @@ class ClientInternals:
 
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
         """Return the engine for a transaction with these writes."""
-        if [write for write in writes if write.ttl_ms is not None]:
-            return self.ttl_client(needs_fine_grained_ttl(writes)).engine
-        return self._transaction_client(KV_2)
+        return self.transaction_engine(transaction_method(writes))
+
+    def transaction_engine(self, method: str) -> Transactions:
+        """Return the engine that sends transactions with this RPC method."""
+        if method in (KV_3, KV_4):
+            return self.ttl_client(is_fine_grained=method == KV_4).engine
+        return self._transaction_client(method)
 
     def _transaction_client(self, method: str) -> Transactions:
         """Return the engine for small (`KV_2`) or large (`KV_6`) transactions."""

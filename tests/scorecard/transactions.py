@@ -26,7 +26,7 @@ from shardkv.client.txn.coordinator import (
 from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transaction import ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
-from shardkv.client.txn.transactions import Transactions, _Replan
+from shardkv.client.txn.transactions import Replan, Transactions
 from shardkv.group.server.abandoned_transactions import TransactionResolver
 from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
@@ -432,7 +432,7 @@ def replan_possibly_committed(patch: pytest.MonkeyPatch) -> None:
             and pending.parts
             and self._is_cross_group(pending)
         ):
-            self._loop.call_soon(self._fail, pending, _Replan())
+            self._loop.call_soon(self._fail, pending, Replan())
         else:
             route(self, pending)
 

@@ -85,7 +85,7 @@ MAY_USE_LEASE = re.compile(
 )
 REVIEWED_READS = {
     # A user's get, in each interface.
-    "client/clerk.py": 5, "client/calling_thread.py": 5, "sync.py": 3, "cli/keys.py": 1,
+    "client/clerk.py": 5, "client/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
     "http/keys.py": 3, "node/grpc_kv.py": 1, "node/local_reads.py": 2,
     "node/auth/authorized_store.py": 1, "cli/bench.py": 1, "cli/demo.py": 2,
     "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
@@ -93,7 +93,7 @@ REVIEWED_READS = {
     # An embedded store has one voter, so no get depends on a lease.
     "node/embedded_client.py": 2,
     # A user's get, whose version is checked by any write that depends on it.
-    "client/txn/optimistic.py": 1, "client/blocking.py": 1, "client/siblings.py": 1,
+    "client/txn/optimistic.py": 1, "client/blocking.py": 2, "client/siblings.py": 1,
     # Gets in a session or with others in their frame, and a probe that ignores the value.
     "client/internals.py": 1, "client/txn/snapshots.py": 1, "diagnosis/shard_availability.py": 1,
     # Not reads.

@@ -15,7 +15,16 @@ from shardctrler.types import Directory, View
 from shardkv import Store
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.commands import Mutation, OpenSession
-from shardkv.protocol.kv import KV, Frame, Proposal, Reply, Status, decode_frame, encode_reply
+from shardkv.protocol.kv import (
+    KV,
+    LEVELS,
+    Frame,
+    Proposal,
+    Reply,
+    Status,
+    decode_frame,
+    encode_reply,
+)
 from shardkv.types import Answer, Code
 from tests.support.fake_store import FakeStore, Fate
 from tests.support.grpc_services import Shelf
@@ -30,10 +39,15 @@ class World:
     """A client and its nodes, which all run on the client's event loop."""
 
     def __init__(
-        self, limits: PortLimits | None = None, *, direct: bool = True, **options: Any
+        self,
+        limits: PortLimits | None = None,
+        *,
+        direct: bool = True,
+        nshards: int = 1,
+        **options: Any,
     ) -> None:
         self.is_direct = direct
-        self.store = FakeStore(gids=(1, 2), nshards=1)
+        self.store = FakeStore(gids=(1, 2), nshards=nshards)
         self.nodes: list[GrpcTransport] = []
         self.frames: list[Frame] = []
         self.hooks: deque[Hook] = deque()
@@ -55,7 +69,8 @@ class World:
                     direct=self.is_direct,
                 )
                 node.serve_kv(Shelf())  # selects the server that a node's client port has
-                node.serve(KV, partial(self._serve, node))
+                for method in (KV, *LEVELS):
+                    node.serve(method, partial(self._serve, node, method))
                 await node.start()
                 stack.push_async_callback(node.close)
                 self.nodes.append(node)
@@ -73,8 +88,8 @@ class World:
         groups = {gid: group.info for gid, group in self.store.groups.items()}
         return View(replace(self.store.config, groups=groups), Directory())
 
-    async def _serve(self, node: GrpcTransport, body: bytes) -> bytes:
-        frame = decode_frame(body)
+    async def _serve(self, node: GrpcTransport, method: str, body: bytes) -> bytes:
+        frame = decode_frame(body, method)
         if (reply := self.store.answer_probe(node.address, frame)) is not None:
             return encode_reply(reply)
         self.frames.append(frame)

@@ -549,7 +549,7 @@ class Operations:
     # Lending to threads that make blocking calls (`calling_thread.py`)
 
     def borrow_route(self, pending: Pending) -> tuple[LeaderLink, Address] | None:
-        """Compute a single-key operation's shard, and return its link and leader. Thread-safe.
+        """Compute an operation's shard, and return its link and leader. Thread-safe.
 
         A route may be out of date when it is used. That is safe, because the node that receives an
         operation checks for itself that it leads the group and that the group serves the shard.
@@ -563,7 +563,8 @@ class Operations:
             return None
         if self._budget.operations and not self._budget.has_capacity(pending.size):
             return None
-        pending.shard = pending.locate_shard(routing)
+        if pending.shard == NO_SHARD:
+            pending.shard = pending.locate_shard(routing)
         link = self._links.get(self._redirects.target_group(view.config, pending.shard))
         if link is None or (leader := link.ready_leader()) is None:
             return None

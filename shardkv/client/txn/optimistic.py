@@ -306,18 +306,24 @@ def build_commit(rw_set: ReadWriteSet, failure: Exception | None) -> CommitReque
     return rw_set.checks, writes
 
 
+def must_yield(turns: KeyQueues, request: CommitRequest, retry_policy: RetryPolicy) -> bool:
+    """Return whether an attempt without a turn must yield to local transactions on its keys.
+
+    Any thread may call this. Turns only provide fairness, so an outdated result is harmless.
+    """
+    if retry_policy.turn or not turns.has_holders:
+        return False
+    checks, writes = request
+    return turns.is_contended([_key_bytes(each.key) for each in (*checks, *writes)])
+
+
 async def try_commit(
     clerk: TransactionStore, request: CommitRequest, retry_policy: RetryPolicy
 ) -> bool:
-    """Try to commit an attempt, and return whether it succeeded.
-
-    An attempt without a turn yields to local transactions that have queued for its keys.
-    """
-    checks, writes = request
-    if not retry_policy.turn and clerk._internals.key_queues.is_contended(
-        [_key_bytes(each.key) for each in (*checks, *writes)]
-    ):
+    """Try to commit an attempt, and return whether it succeeded."""
+    if must_yield(clerk._internals.key_queues, request, retry_policy):
         return False
+    checks, writes = request
     try:
         await clerk.txn(checks, writes, timeout=retry_policy.remaining)
     except CheckFailed:

@@ -24,7 +24,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard, ShardKVError
 from shardkv.limits import (
     INTEGER_MAX,
     LARGE_TRANSACTION_BYTES_MAX,
@@ -34,6 +34,7 @@ from shardkv.limits import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
+    WHOLE_SECOND_MS,
     Addition,
     BatchWrite,
     Check,
@@ -41,6 +42,7 @@ from shardkv.protocol.commands import (
     Commit,
     Finish,
     ForgetOutcomes,
+    IdempotencyKey,
     Op,
     Participant,
     Prepare,
@@ -49,7 +51,7 @@ from shardkv.protocol.commands import (
     check_transaction,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
 from shardkv.types import LOCKED, Answer, Append, Code, Delete, Put
@@ -203,6 +205,41 @@ class TransactionPending(Pending):
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
         return encode(Commit(self.shard, *numbers, parts, idempotency_key=self.idempotency_key))
+
+
+def transaction_method(writes: Sequence[Write]) -> str:
+    """Return the oldest RPC method that can carry these writes in a single command."""
+    method = KV_2
+    for write in writes:
+        if write.ttl_ms is not None:
+            if write.ttl_ms < WHOLE_SECOND_MS:
+                return KV_4
+            method = KV_3
+    return method
+
+
+class TtlPending(TransactionPending):
+    """Atomic writes, some of which set a TTL. With an idempotency key, they must share a shard."""
+
+    __slots__ = ()
+
+    def __init__(
+        self,
+        future: "asyncio.Future[Any]",
+        writes: tuple[BatchWrite, ...],
+        idempotency_key: IdempotencyKey | None,
+    ) -> None:
+        super().__init__(future, (), writes)
+        self.idempotency_key = idempotency_key
+
+    def locate_shard(self, routing: Routing) -> ShardId:
+        home = super().locate_shard(routing)
+        if self.idempotency_key is not None and len(self.parts) > 1:
+            first = routing(self.writes[0].key)
+            for at, write in enumerate(self.writes):
+                if (other := routing(write.key)) != first:
+                    raise NotOneShard(at, other, first, ONE_SHARD_RULE)
+        return home
 
 
 class ChunkPending(TransactionPending):

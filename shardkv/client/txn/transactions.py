@@ -43,7 +43,7 @@ from shardkv.types import Answer, Code, Row
 
 
 @mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
-class _Replan(ShardKVError):
+class Replan(ShardKVError):
     """The single command was not applied and never will be, so a coordinator may take over."""
 
 
@@ -68,24 +68,32 @@ class Transactions(Operations):
             return await self.transact_large(pending, timeout, None)
         started = self._loop.time()
         seconds = self.resolve_timeout(timeout)
-        if not self._is_known_cross_group(pending) or not seconds > 0:
+        if not self.is_known_cross_group(pending) or not seconds > 0:
             try:
                 done: TxnResult = await self.run(pending, timeout)
-            except _Replan:
+            except Replan:
                 pass
             else:
                 return done
+        return await self.coordinate(pending, started + seconds)
+
+    def coordinate(self, pending: TransactionPending, deadline: float) -> Awaitable[TxnResult]:
+        """Run two-phase commit for a transaction that was never sent or has raised `Replan`.
+
+        Args:
+            deadline: The deadline in loop time.
+        """
         config = self.config
         assert config is not None, "routing requires a configuration"
         coordinator = Coordinator(
             pending.home_first_parts(config.owner),
             pending.writes,
             clock=self._loop.time,
-            deadline=started + seconds,
+            deadline=deadline,
             rng=self._rng,
             size=pending.size,
         )
-        return await self._get_runner().transact(coordinator, pending.read_session, pending.size)
+        return self._get_runner().transact(coordinator, pending.read_session, pending.size)
 
     async def transact_large(
         self,
@@ -209,21 +217,21 @@ class Transactions(Operations):
         super()._route(pending)
 
     def _replan(self, pending: TransactionPending) -> None:
-        """Fail a command with `_Replan`, once it is certain that no attempt can be applied."""
+        """Fail a command with `Replan`, once it is certain that no attempt can be applied."""
         if pending.maybe_applied:
             self._get_runner().spawn(self._resolve_outcome(pending))
         else:
             # Defer the failure. This may be called while draining the writes that wait for a
             # session, and failing now would reenter that loop.
-            self._loop.call_soon(self._fail, pending, _Replan())
+            self._loop.call_soon(self._fail, pending, Replan())
 
     def _on_sessions_full(self, waiting: Iterable[Pending]) -> None:
         for pending in waiting:
             if type(pending) is ChunkPending and len(pending.parts) > 1:
                 self._replan(pending)  # The keys of its other shards need not wait.
 
-    def _is_known_cross_group(self, pending: TransactionPending) -> bool:
-        """Return whether the keys are known to span groups, so that a single command is useless."""
+    def is_known_cross_group(self, pending: TransactionPending) -> bool:
+        """Return whether the keys are known to span groups. Thread-safe."""
         if self._closed or self._cluster_view.routing is None or self.config is None:
             return False
         pending.shard = pending.locate_shard(self._cluster_view.routing)
@@ -258,7 +266,7 @@ class Transactions(Operations):
             text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
         elif answer.details == (0,):
-            self._fail(pending, _Replan())
+            self._fail(pending, Replan())
         elif not pending.future.done():
             pending.is_committed = True
             self._route(pending)  # Resend it to get the result that the home shard recorded.

@@ -12,15 +12,13 @@ from typing import Any, Final
 from labrpc.calls import CONTROL, NORMAL
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
-from shardctrler.types import ShardId
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.txn.transaction import TransactionPending
+from shardkv.client.txn.transaction import TtlPending
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
-from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, RenewTtls
 from shardkv.protocol.kv import (
@@ -38,7 +36,6 @@ from shardkv.protocol.locks import (
     decode_queue_status,
     encode_queue,
 )
-from shardkv.routing import Routing
 from shardkv.transactions import TxnResult
 from shardkv.types import Answer, KeyVersion
 
@@ -54,30 +51,6 @@ calls.
 """
 NO_TTL: Final = TtlResult(KeyVersion(0), None, shard_has_ttls=False)
 """The result for a key whose group does not support TTLs. Its existence is not checked."""
-
-
-class TtlPending(TransactionPending):
-    """Atomic writes, some of which set a TTL. With an idempotency key, they must share a shard."""
-
-    __slots__ = ()
-
-    def __init__(
-        self,
-        future: "asyncio.Future[Any]",
-        writes: tuple[BatchWrite, ...],
-        idempotency_key: IdempotencyKey | None,
-    ) -> None:
-        super().__init__(future, (), writes)
-        self.idempotency_key = idempotency_key
-
-    def locate_shard(self, routing: Routing) -> ShardId:
-        home = super().locate_shard(routing)
-        if self.idempotency_key is not None and len(self.parts) > 1:
-            first = routing(self.writes[0].key)
-            for at, write in enumerate(self.writes):
-                if (other := routing(write.key)) != first:
-                    raise NotOneShard(at, other, first, ONE_SHARD_RULE)
-        return home
 
 
 class GetTtlPending(Pending):

@@ -120,7 +120,7 @@ unavailable 503 FAILED_PRECONDITION Refused
     InconsistentShard InsufficientSpace LinkBroken LockLost LockTimeout MembersRefused NoSuchPoint
     NodeCordoned OutcomeExpired RecoveryRefused SequenceStale SessionError SessionExpired
     ShardKVError StepRefused StoreInUse Superseded TooFewReplicas UnknownBackupFormat UnknownNode
-    _Replan
+    Replan
 
 unavailable 503 UNAVAILABLE Refused
 | retry-after: 1
