@@ -120,10 +120,13 @@ class ReplicaData:
             self._disk.range(prefix + lo, prefix + hi, reverse=reverse), len(prefix)
         )
 
-    def stored_rows(self, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def stored_rows(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Like `range`, but do not read value files. See `raft/disk/stored_rows.py`."""
         prefix = self._prefix
-        return without_prefix(stored_rows(self._disk, prefix + lo, prefix + hi), len(prefix))
+        rows = stored_rows(self._disk, prefix + lo, prefix + hi, reverse=reverse)
+        return without_prefix(rows, len(prefix))
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0

@@ -436,9 +436,11 @@ class LevelDB:
         """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
         return self._scan(lo, hi, self._large, reverse=reverse)
 
-    def stored_rows(self, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def stored_rows(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Like `range`, but do not read value files. See `raft/disk/stored_rows.py`."""
-        return self._scan(lo, hi, None, reverse=False)
+        return self._scan(lo, hi, None, reverse=reverse)
 
     def _scan(
         self, lo: bytes, hi: bytes, large: LargeValues | None, *, reverse: bool

@@ -46,6 +46,7 @@ from shardkv.datadir.store_path import check_shard_range, check_shards
 from shardkv.datadir.store_path import directory_of as directory_of
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.group.server.group import GroupServer
+from shardkv.group.server.key_index_budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.limits import SHARDS_DEFAULT
 from shardkv.node import promotion
@@ -313,6 +314,7 @@ async def _start_node(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
+            key_indexes=KeyIndexBudget(time.perf_counter),
             has_disk_space=storage.has_disk_space,
             is_durable=always if storage.monitor is None else storage.monitor.is_durable,
             wall=lambda: time.time_ns() // 1_000_000,

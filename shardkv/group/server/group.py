@@ -37,6 +37,7 @@ from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.key_expiry import KeyExpirer
+from shardkv.group.server.key_index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -322,6 +323,7 @@ class GroupServer:
         self.is_durable = services.is_durable
         self._is_saturated = services.is_saturated
         self._uses_leases = replica.core.uses_leases
+        self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
         self.key_expirer = KeyExpirer(replica, rsm, machine, services.now, services.wall)
         rsm.listen_to_clocks(self.key_expirer.update_anchors)
         self.transfers = TransferSource(

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from raft.host.batcher import Batcher
 from raft.host.rsm import ReplicatedStateMachine
 from raft.host.tracing import EntryTracer
-from raft.ports import Reader, Rows
+from raft.ports import LazyWrite, Reader, Rows
 from raft.types import Entry, Index
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -44,6 +44,10 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._clock_listeners: list[Callable[[], None]] = []
         self.on_applied: Callable[[Rows, Index], None] | None = None
         """Called with each batch's rows and last index while watched (`change_feed.py`)."""
+        self.on_writes: Callable[[Sequence[LazyWrite]], None] | None = None
+        """Called with each batch's writes while keys are indexed (`key_index.py`)."""
+        self.on_reset: Callable[[], None] | None = None
+        """Called when a snapshot replaces the rows, and when the replica stops."""
         self.on_chunks_applied: Callable[[float, int], object] | None = None
         """Called with the duration and the size in bytes of each batch that staged shard data."""
         self.measures_expiry = False
@@ -67,6 +71,8 @@ class GroupStateMachine(ReplicatedStateMachine):
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
         started, chunks_before = self._meter.clock(), self._store.chunks_staged
         super().apply(entries, rows)
+        if self.on_writes is not None:
+            self.on_writes(rows.writes())
         seconds = self._meter.clock() - started
         self._meter.apply.observe(seconds)
         if self._store.chunks_staged != chunks_before and self.on_chunks_applied is not None:
@@ -100,6 +106,8 @@ class GroupStateMachine(ReplicatedStateMachine):
                 batch.set_result(None)
 
     def reload(self, rows: Reader) -> None:
+        if self.on_reset is not None:
+            self.on_reset()
         super().reload(rows)
         self._notify_clock_listeners()
 
@@ -116,6 +124,8 @@ class GroupStateMachine(ReplicatedStateMachine):
 
     def on_stop(self) -> None:
         super().on_stop()
+        if self.on_reset is not None:
+            self.on_reset()
         self.notify_listeners()
 
     def notify_listeners(self) -> None:

@@ -25,13 +25,13 @@ from contextlib import suppress
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.disk.range_heads import heads
+from raft.disk.range_heads import first_rows, heads
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import decode_or_refuse
-from shardkv.group.statemachine.rows import DATA, DATA_KEY_BYTES, row_version
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import MIB
 from shardkv.protocol.kv import Status
@@ -51,6 +51,8 @@ APPEAR_SECONDS: Final = 1.0
 KEYS_MAX: Final = 1_000
 BYTES_MAX: Final = 4 * MIB
 """With `KEYS_MAX`, the limit on the queue size. A client must list a longer queue itself."""
+INDEXED_KEYS_MAX: Final = 128
+"""A longer queue is scanned, because a point read costs several times as much as a scanned row."""
 
 
 class QueueService:
@@ -119,17 +121,34 @@ def _find_predecessor(
     if isinstance(span, Answer) or machine.first_locked([shard], [span]) is not None:
         return QueueStatus.UNKNOWN
     reader = server.replica.store.reader
-    row_key = machine.row_range(shard)[0] + DATA + request.key
+    data_prefix = machine.shards[shard].data_prefix
+    keys = _indexed_keys(server, request.prefix)
+    if keys == [request.key]:
+        return QueueStatus.FIRST
+    if keys is not None and request.key not in keys:
+        return QueueStatus.ABSENT
+    row_key = data_prefix + request.key
     row = reader.get(row_key)
     if row is None:
         return QueueStatus.ABSENT  # avoids scanning the queue and its tombstones
-    (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
+    if keys is None:
+        (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
+    else:  # Keys of other shards have no row here, and are not part of the queue.
+        rows = ((key, each) for key in keys if (each := reader.get(data_prefix + key)) is not None)
+        queue = first_rows(rows, KEYS_MAX, BYTES_MAX, 0)
     if not queue.is_complete:
         return QueueStatus.UNKNOWN
     own_version = row_version(row_key, row)
     versions = [(row_version(key, each), key) for key, each in queue.rows]
     earlier = [each for each in versions if each[0] < own_version]
     return max(earlier, default=(0, QueueStatus.FIRST))[1]
+
+
+def _indexed_keys(server: GroupServer, prefix: bytes) -> list[bytes] | None:
+    """Return all keys with a prefix from the key index, or None if they must be scanned."""
+    end = after_prefix(prefix) if prefix.rstrip(b"\xff") else None
+    keys = server.key_index.keys(prefix, end, False, INDEXED_KEYS_MAX + 1)
+    return None if keys is None or len(keys) > INDEXED_KEYS_MAX else keys
 
 
 def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
