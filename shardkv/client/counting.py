@@ -13,6 +13,7 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import ListOptions, Lists, PageFetcher, SortedRun
+from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.protocol.lists import ListEntry, ListReply
 from shardkv.protocol.ranges import COUNT_USER_KEYS, decode_user_count_reply
 
@@ -25,6 +26,7 @@ class _StepFetcher(PageFetcher):
     """Fetches the steps of one count, and collects their results until they are taken."""
 
     range_method = COUNT_USER_KEYS
+    plain_rows_max = PAGE_ROWS_MAX
     progress_renews_timeout = True
     timeout_message = "timed out counting keys{about}; retry the count"
 

@@ -13,7 +13,8 @@ just one key per shard, so a listing continues across shard migrations.
 
 A listing with bounds, in reverse or with a delimiter works the same way, through the `list.range`
 RPC (`protocol/ranges.py`). Several groups may then return the same common prefix, and the merge
-keeps one.
+keeps one. Most requests are sent in a shorter form (`compact_pages.py`), and a blocking client
+fetches the first page on the calling thread (`blocking_lists.py`).
 
 A listing buffers about 4 MiB of rows, or one page per group if that is more.
 """
@@ -22,7 +23,7 @@ import asyncio
 import hashlib
 import math
 from bisect import bisect
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from operator import itemgetter
 from typing import ClassVar, Final, NamedTuple
 
@@ -52,6 +53,7 @@ from shardkv.limits import (
     RETRY_SECONDS,
 )
 from shardkv.protocol.causal_tokens import NO_POSITION
+from shardkv.protocol.compact_lists import PageOptions
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
@@ -66,7 +68,14 @@ from shardkv.protocol.lists import (
     encode_list,
     named_tuples,
 )
-from shardkv.protocol.ranges import LIST_RANGE, Bounds, Descending, RangeFrame, encode_range
+from shardkv.protocol.ranges import (
+    LIST_RANGE,
+    WHOLE_PREFIX,
+    Bounds,
+    Descending,
+    RangeFrame,
+    encode_range,
+)
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
@@ -77,7 +86,6 @@ FRAME_BYTES_MIN: Final = 16 * KIB
 """Minimum page size to request, however many groups there are."""
 CALL_SECONDS: Final = 2.0
 """The initial timeout of one page request."""
-_WHOLE_PREFIX: Final = Bounds()
 _TOO_OLD: Final = "runs a version that does not support ranges or counts; upgrade it"
 
 
@@ -89,6 +97,7 @@ class ReadArguments(NamedTuple):
     max_age: float | None
     session: ReadSession | None = None
     timeout: float | None = None
+    elapsed: float = 0.0
 
 
 class ListOptions(NamedTuple):
@@ -100,7 +109,9 @@ class ListOptions(NamedTuple):
     session: ReadSession | None
     timeout: float
     """Timeout in seconds for one round of page requests."""
-    bounds: Bounds = _WHOLE_PREFIX
+    bounds: Bounds = WHOLE_PREFIX
+    elapsed: float = 0.0
+    """The part of the first round's timeout that an attempt on the calling thread has used."""
 
 
 def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
@@ -116,10 +127,16 @@ def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
     return routing(prefix) if start >= 0 and end > start + 1 else None
 
 
+class _Unsupported(Exception):
+    """A member is too old to have the requested method."""
+
+
 class PageFetcher:
     """Fetches pages from the groups, retrying until all have arrived or the timeout expires."""
 
     range_method: ClassVar[str] = LIST_RANGE
+    plain_rows_max: ClassVar[int] = LIST_ROWS_MAX
+    """The page size without bounds or a limit. Other kinds of pages cost a replica more per row."""
     progress_renews_timeout: ClassVar[bool] = False
     timeout_message: ClassVar[str] = (
         "timed out fetching the next page{about}; resume the listing after the last key received"
@@ -129,6 +146,7 @@ class PageFetcher:
         self._network = network
         self._options = options
         self.bounds = options.bounds
+        self._elapsed = options.elapsed
         self.priority = PRIORITY.get()
         self._shed_at = -math.inf  # When a node was last too busy for a page.
         self._loop = asyncio.get_running_loop()
@@ -172,7 +190,8 @@ class PageFetcher:
         runs: list[SortedRun] = []
         self._age_ms = None
         missing = dict(cursors)
-        until = self._loop.time() + self._options.timeout
+        until = self._loop.time() + self._options.timeout - self._elapsed
+        self._elapsed = 0.0
         refresh = False
         while missing:
             view = await self._view(refresh=refresh, until=until)
@@ -186,11 +205,13 @@ class PageFetcher:
                 # Every group may have keys under every common prefix.
                 shard_count = total_shards if self.bounds.delimiter else len(starts)
                 rows = rows_wanted(rows_max, shard_count, total_shards)
-                if rows_max is None and type(self) is PageFetcher and self.bounds == _WHOLE_PREFIX:
-                    rows = LIST_ROWS_MAX  # Any other kind of page costs a replica more per row.
+                if rows_max is None and self.bounds == WHOLE_PREFIX:
+                    rows = self.plain_rows_max
                 requests.append(self._fetch_page(view, gid, starts, rows, len(groups), until))
             actions: list[RetryAction] = []
-            for run, action in await asyncio.gather(*requests):
+            # A single request needs no task.
+            results = [await requests[0]] if len(requests) == 1 else await asyncio.gather(*requests)
+            for run, action in results:
                 for shard in run.shards:
                     del missing[shard]
                 if run.rows:
@@ -251,24 +272,30 @@ class PageFetcher:
         if not members:
             return NO_RUN, RetryAction.REFRESH
         to = self._route.pick_member(gid, members)
-        bytes_max = min(self._page_bytes, max(FRAME_BYTES_MIN, BUFFER_BYTES_MAX // groups))
-        frame = self._build_frame(view, gid, cursors, rows_max, bytes_max)
+        bytes_max = min(self._page_bytes, bytes_wanted(groups))
+        page = PageOptions(
+            gid,
+            view.config.number,
+            self._options.reading.is_stale,
+            self._options.reading.age_ms_max,
+            self._options.values,
+            rows_max,
+            bytes_max,
+            tuple(cursors),
+        )
         timeout = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
         started = self._loop.time()
         # Half of the time is reserved for another member, unless the link may be slow.
         left = (until - started) / (1 if timeout.seconds > CALL_SECONDS else 2)
-        method, request = self._encode(frame)
-        seconds = min(timeout.seconds, left)
-        annotated = annotate(method, self.priority, started + seconds)
         try:
-            body = await self._route.call(gid, to, annotated, request, seconds)
-            reply = self._decode(method, body, len(cursors))
+            reply = await self._exchange(to, page, cursors, min(timeout.seconds, left))
+        except _Unsupported:
+            self._unresponsive.pop(gid, None)
+            return self._on_unsupported(gid, to, members)
         except (RpcError, BadFrame) as error:
             raise_if_final(error)
             if isinstance(error, Refused):
                 self._unresponsive.pop(gid, None)
-                if error.code == "UNIMPLEMENTED" and method != LIST:
-                    return self._on_unsupported(gid, to, members)
             else:
                 timeout.record_failure(self._loop.time() - started)
                 self._page_bytes = max(FRAME_BYTES_MIN, bytes_max // 2)
@@ -288,9 +315,28 @@ class PageFetcher:
             return self._on_member_failed(gid, to, reason, members)
         return self._on_reply(view, gid, cursors, reply)
 
+    async def _exchange(
+        self, to: Address, page: PageOptions, cursors: dict[ShardId, bytes | None], seconds: float
+    ) -> ListReply:
+        """Send one request, and return its decoded response."""
+        method, request = self._encode(self._build_frame(page, cursors))
+        try:
+            body = await self._call(page.gid, to, method, request, seconds)
+        except Refused as error:
+            if error.code == "UNIMPLEMENTED" and method != LIST:
+                raise _Unsupported from None
+            raise
+        return self._decode(method, body, len(cursors))
+
+    def _call(
+        self, gid: GroupId, to: Address, method: str, request: bytes, seconds: float
+    ) -> Awaitable[bytes]:
+        annotated = annotate(method, self.priority, self._loop.time() + seconds)
+        return self._route.call(gid, to, annotated, request, seconds)
+
     def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
         """Return the method and the request. Plain listings use the method that every node has."""
-        if self.bounds == _WHOLE_PREFIX and self.range_method == LIST_RANGE:
+        if self.bounds == WHOLE_PREFIX and self.range_method == LIST_RANGE:
             return LIST, encode_list(frame)
         return self.range_method, encode_range(RangeFrame(frame, self.bounds))
 
@@ -308,24 +354,13 @@ class PageFetcher:
     def _is_usable(reply: ListReply, shards: int) -> bool:
         return reply.status is Status.ANSWERED and len(reply.parts) == shards
 
-    def _build_frame(
-        self,
-        view: View,
-        gid: GroupId,
-        cursors: dict[ShardId, bytes | None],
-        rows_max: int,
-        bytes_max: int,
-    ) -> ListFrame:
+    def _build_frame(self, page: PageOptions, cursors: dict[ShardId, bytes | None]) -> ListFrame:
         session = self._options.session
         starts = [
             (s, key, NO_POSITION if session is None else session.position(s))
             for s, key in cursors.items()
         ]
-        stale, age_ms_max = self._options.reading.is_stale, self._options.reading.age_ms_max
-        return ListFrame(
-            gid, view.config.number, stale, age_ms_max, self._options.prefix, self._options.values,
-            rows_max, bytes_max, named_tuples(ShardCursor, starts),
-        )  # fmt: skip
+        return page.frame(self._options.prefix, named_tuples(ShardCursor, starts))
 
     def _on_reply(
         self, view: View, gid: GroupId, cursors: dict[ShardId, bytes | None], reply: ListReply
@@ -405,6 +440,11 @@ def rows_wanted(rows_max: int | None, shards: int, total_shards: int) -> int:
         return PAGE_ROWS_MAX
     share = rows_max * shards / total_shards
     return max(1, min(rows_max, math.ceil(share + 3 * math.sqrt(share)), PAGE_ROWS_MAX))
+
+
+def bytes_wanted(groups: int) -> int:
+    """Return the size of the page to request from each of this many groups."""
+    return min(PAGE_BYTES_MAX, max(FRAME_BYTES_MIN, BUFFER_BYTES_MAX // groups))
 
 
 class Scan:
@@ -547,8 +587,17 @@ class Lists:
         """Validate the read options of a listing or count."""
         timeout = self._timeout if arguments.timeout is None else arguments.timeout
         seconds = positive_seconds(timeout)
+        if type(arguments.values) is not bool:
+            raise InvalidArgument("values must be a boolean")
         level = reading(arguments.consistency, arguments.max_age)
-        return ListOptions(selection.scope, arguments.values, level, arguments.session, seconds)
+        return ListOptions(
+            selection.scope,
+            arguments.values,
+            level,
+            arguments.session,
+            seconds,
+            elapsed=arguments.elapsed,
+        )
 
     async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:
         """Return the shards that may have keys with this prefix."""
@@ -565,12 +614,8 @@ class Lists:
         self, selection: Selection, after: bytes | None, limit: int | None, arguments: ReadArguments
     ) -> AsyncIterator[ListEntry]:
         """See `Clerk.list`."""
-        prefix = selection.prefix
-        _check_prefix(prefix)
-        if after is not None and len(after) > KEY_BYTES_MAX:
-            raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
-        if limit is not None:
-            _check_limit(limit)
+        _check_prefix(selection.prefix)
+        check_position(after, limit)
         async for chunk in self.chunks(selection, self.options(selection, arguments), after, limit):
             for row in chunk:
                 yield row
@@ -586,16 +631,16 @@ class Lists:
     ) -> AsyncIterator[Sequence[ListEntry]]:
         """Yield the stored entries. They include all internal rows except those of files."""
         prefix = selection.prefix
-        if selection.bounds == _WHOLE_PREFIX:
-            pages = PageFetcher(self.network, options)
+        if selection.bounds == WHOLE_PREFIX:
+            pages = self.fetcher(options)
             chunks = scan_visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
         else:
             chunks = self._range(selection, options, after, limit)
         async for chunk in chunks:
             yield chunk
 
-    def range_fetcher(self, options: ListOptions) -> PageFetcher:
-        """Return the fetcher for one segment of a range."""
+    def fetcher(self, options: ListOptions) -> PageFetcher:
+        """Return the fetcher for a prefix, or for one segment of a range."""
         return PageFetcher(self.network, options)
 
     async def _range(
@@ -604,7 +649,7 @@ class Lists:
         """Yield the entries of a range, one segment after another."""
         last = None  # A common prefix may have keys in both segments.
         for bounds in selection.segments(after):
-            pages = self.range_fetcher(options._replace(bounds=bounds))
+            pages = self.fetcher(options._replace(bounds=bounds))
             shards = await self.shards_of(pages, options.prefix)
             async for rows in Scan(pages, shards, last, limit).chunks():
                 yield rows
@@ -620,25 +665,63 @@ class Lists:
         arguments: ReadArguments,
     ) -> ListPage:
         """See `Clerk.list_page`."""
-        prefix, bounds, values = selection.prefix, selection.bounds, arguments.values
+        page = PageBuilder(selection, after, token, limit, arguments.values)
+        await page.fill(self.rows(selection, page.after, page.rows_needed, arguments))
+        return page.build()
+
+
+class PageBuilder:
+    """Validates the arguments of `list_page`, and collects the rows of its result.
+
+    Attributes:
+        after: The key to start after.
+        rows_needed: The limit of the listing. An extra row shows whether another page follows.
+    """
+
+    def __init__(
+        self, selection: Selection, after: bytes | None, token: str | None, limit: int, values: bool
+    ) -> None:
         _check_limit(limit)
         if token is not None:
             if after is not None:
                 raise InvalidArgument("pass either token or after, not both")
-            after = _decode_token(token, prefix, values, bounds)
-        rows_max = min(limit, PAGE_ROWS_MAX)
-        rows: list[ListEntry] = []
-        size = 0
-        more = False
-        # The extra row shows whether another page follows.
-        async for row in self.rows(selection, after, rows_max + 1, arguments):
-            size += len(row.key) + len(row.value or b"")
-            if rows and (len(rows) == rows_max or size > PAGE_BYTES_MAX):
-                more = True
+            after = _decode_token(token, selection.prefix, values, selection.bounds)
+        self.after = after
+        self._rows_max = min(limit, PAGE_ROWS_MAX)
+        self.rows_needed = self._rows_max + 1
+        self._selection, self._values = selection, values
+        self._rows: list[ListEntry] = []
+        self._size = 0
+        self._has_more = False
+
+    def try_add(self, row: ListEntry) -> bool:
+        """Add the next row and return True, unless the page is full."""
+        self._size += len(row.key) + len(row.value or b"")
+        if self._rows and (len(self._rows) == self._rows_max or self._size > PAGE_BYTES_MAX):
+            self._has_more = True
+            return False
+        self._rows.append(row)
+        return True
+
+    async def fill(self, rows: AsyncIterator[ListEntry]) -> None:
+        async for row in rows:
+            if not self.try_add(row):
                 break
-            rows.append(row)
-        next_token = _encode_token(prefix, values, bounds, rows[-1].key) if more else None
-        return ListPage(tuple(rows), next_token)
+
+    def build(self) -> ListPage:
+        prefix, bounds = self._selection
+        token = None
+        if self._has_more:
+            token = _encode_token(prefix, self._values, bounds, self._rows[-1].key)
+        return ListPage(tuple(self._rows), token)
+
+
+def check_position(after: bytes | None, limit: int | None) -> None:
+    """Raise `InvalidArgument` unless these arguments of a listing are valid."""
+    if after is not None and len(after) > KEY_BYTES_MAX:
+        raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
+    if limit is not None:
+        _check_limit(limit)
 
 
 def _check_prefix(prefix: bytes) -> None:
@@ -653,7 +736,7 @@ def _check_limit(limit: object) -> None:
 
 def _fingerprint(bounds: Bounds) -> list[bytes]:
     """Return the token fields that identify the bounds. A plain listing has none."""
-    if bounds == _WHOLE_PREFIX:
+    if bounds == WHOLE_PREFIX:
         return []
     return [hashlib.blake2b(msgpack.packb(bounds), digest_size=8).digest()]
 

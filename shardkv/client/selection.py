@@ -7,7 +7,7 @@ from shardkv.client.engine.arguments import to_bytes
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
-from shardkv.protocol.ranges import BOUND_BYTES_MAX, Bounds, prefix_end
+from shardkv.protocol.ranges import BOUND_BYTES_MAX, WHOLE_PREFIX, Bounds, prefix_end
 
 
 class Selection(NamedTuple):
@@ -65,6 +65,8 @@ def select(
 ) -> Selection:
     """Validate the arguments of a listing or count. Raise `InvalidArgument` if one is invalid."""
     begin = _check_length(prefix, "prefix", KEY_BYTES_MAX)
+    if start is None and end is None and reverse is False and delimiter is None:
+        return Selection(begin, WHOLE_PREFIX)
     if type(reverse) is not bool:
         raise InvalidArgument(f"reverse must be True or False, not {reverse!r:.40}")
     separator = b"" if delimiter is None else _check_length(delimiter, "delimiter", KEY_BYTES_MAX)

@@ -13,8 +13,9 @@ from typing import Final, TypeVar
 
 from labrpc.transport import Address
 from raft.types import GroupId
+from shardkv.client.compact_pages import CompactFetcher
 from shardkv.client.counting import CountUnsupported, survey
-from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.engine.group_calls import Network, gather_all
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, Scan, SortedRun
 from shardkv.client.selection import Selection
@@ -32,6 +33,7 @@ from shardkv.protocol.internal_keys import (
 from shardkv.protocol.lists import LIST, ListEntry, ListFrame, ListReply, encode_list
 from shardkv.protocol.ranges import LIST_LEVEL, LIST_RANGE, Bounds, RangeFrame, encode_range
 from shardkv.protocol.redis_segments import is_head_of
+from shardkv.routing import Routing
 
 T = TypeVar("T")
 LOOKUPS_AT_ONCE: Final = 16
@@ -40,6 +42,10 @@ _OPEN_BRACE: Final = ord("{")
 
 class UserLists(Lists):
     """The listing methods of a client, without internal rows."""
+
+    def __init__(self, network: Network, routing: Routing | None, timeout: float) -> None:
+        super().__init__(network, routing, timeout)
+        self._older_nodes: dict[Address, float] = {}
 
     async def chunks(
         self, selection: Selection, options: ListOptions, after: bytes | None, limit: int | None
@@ -59,8 +65,12 @@ class UserLists(Lists):
                 return
             wanted = max(wanted, min(16 * wanted, PAGE_ROWS_MAX))
 
-    def range_fetcher(self, options: ListOptions) -> PageFetcher:
-        return (_LevelFetcher if options.bounds.delimiter else PageFetcher)(self.network, options)
+    def fetcher(self, options: ListOptions) -> PageFetcher:
+        if options.bounds.delimiter:
+            return _LevelFetcher(self.network, options)
+        if options.session is not None:
+            return PageFetcher(self.network, options)
+        return CompactFetcher(self.network, options, self._older_nodes)
 
     async def visible(
         self, rows: Sequence[ListEntry], selection: Selection, options: ListOptions
@@ -228,6 +238,7 @@ class _LevelFetcher(PageFetcher):
 class ExportFetcher(PageFetcher):
     """Fetches pages with `list.export`, or with `list` once a node has proved too old for it."""
 
+    plain_rows_max = PAGE_ROWS_MAX
     _method = LIST_EXPORT
 
     def _encode(self, frame: ListFrame) -> tuple[str, bytes]:

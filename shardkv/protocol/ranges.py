@@ -117,6 +117,9 @@ class Bounds(NamedTuple):
         return self.intersect(b"", b"") if start is None else self.intersect(start, None)
 
 
+WHOLE_PREFIX: Final = Bounds()
+
+
 class RangeFrame(NamedTuple):
     """A request to one replica for a page of a range, or for one step of a count."""
 

@@ -100,6 +100,7 @@ class BlockingConnection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._request_id = 2  # the ID of the latest request; IDs alternate between 1 and 2
         self._should_give_up: Callable[[], bool] = _never  # of the latest call
+        self._timeout = self._deadline = 0.0  # of the latest call
         _connections.add(self)
 
     def call(
@@ -116,28 +117,49 @@ class BlockingConnection:
             should_give_up: Asked while the peer is silent. True ends the call with `Unknown`.
             late_seconds: If not 0, the server replies for this long, even after the timeout.
         """
+        self.send_request(method, body, timeout, should_give_up, late_seconds)
+        return self.receive_reply()
+
+    def send_request(
+        self,
+        method: str,
+        body: bytes,
+        timeout: float,
+        should_give_up: Callable[[], bool] = _never,
+        late_seconds: int = 0,
+    ) -> None:
+        """Do the first half of `call`, so that a thread can call several peers in parallel."""
         now = monotonic()
         self.is_reusable = False
         self._should_give_up = should_give_up
         if now - self.used_at > RECHECK_SECONDS and self._was_closed():
             raise Unreachable(f"{self.address} closed the connection")
         self._request_id = number = 3 - self._request_id
-        deadline = now + timeout
+        self._timeout, self._deadline = timeout, now + timeout
         try:
             head = _request_head(number, method, late_seconds or timeout, len(body))
-            self._send(head + body, deadline)
-            self.is_reply_due = True
-            while not (data := self._read(deadline)):
+            self._send(head + body, self._deadline)
+        except ConnectionBroken as error:
+            raise self._no_response(error) from None
+        self.is_reply_due = True
+
+    def receive_reply(self) -> bytes:
+        """Do the second half of `call`, after `send_request` has succeeded."""
+        try:
+            while not (data := self._read(self._deadline)):
                 pass
             self.is_reply_due = False
-            if not data.startswith(head := _reply_head(number, len(data))):
-                return self._parse_reply(self._read_message(data, deadline))
+            if not data.startswith(head := _reply_head(self._request_id, len(data))):
+                return self._parse_reply(self._read_message(data, self._deadline))
         except (ConnectionBroken, DecodeError) as error:
-            why = str(error) or f"timed out after {timeout:g} s"
-            raise Unknown(f"no response from {self.address}: {why}") from None
+            raise self._no_response(error) from None
         self.used_at = monotonic()
         self.is_reusable = True
         return data[len(head) :]
+
+    def _no_response(self, error: Exception) -> Unknown:
+        why = str(error) or f"timed out after {self._timeout:g} s"
+        return Unknown(f"no response from {self.address}: {why}")
 
     def _parse_reply(self, message: bytes) -> bytes:
         """Parse a reply that is an error or did not arrive in one piece."""

@@ -61,6 +61,7 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
 )
+from shardkv.protocol.compact_lists import LIST_COMPACT, decode_compact
 from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.files import is_chunk_key
 from shardkv.protocol.hinted_handoff import HINT, HINT_2, HintedOp, decode_hinted_request
@@ -367,6 +368,8 @@ def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) ->
     """Raise `PermissionDenied` unless the user may access the request's prefix or key."""
     if method in (LIST, LIST_EXPORT):
         require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
+    elif method == LIST_COMPACT:
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode_compact, body).prefix)
     elif method in (LIST_RANGE, LIST_LEVEL, COUNT, COUNT_USER_KEYS):
         page = decode_or_refuse(decode_range, body).page
         require_permission(permissions, needs.LIST, page.prefix)

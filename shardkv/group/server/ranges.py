@@ -25,7 +25,14 @@ from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.protocol.internal_keys import RowKind, are_ordinary, form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListEntry, ListReply, ShardPage
-from shardkv.protocol.ranges import OTHERS_MAX, Bounds, CountReply, Descending, RangeFrame
+from shardkv.protocol.ranges import (
+    OTHERS_MAX,
+    WHOLE_PREFIX,
+    Bounds,
+    CountReply,
+    Descending,
+    RangeFrame,
+)
 from shardkv.types import LOCKED, Answer, KeyVersion
 
 COUNT_KEYS_MAX: Final = 4096
@@ -46,6 +53,13 @@ async def serve_range(
     """
     if (rejection := await wait_until_listable(server, frame.page)) is not None:
         return rejection
+    return read_range(server, frame, flags_prefixes=flags_prefixes)
+
+
+def read_range(
+    server: GroupServer, frame: RangeFrame, *, flags_prefixes: bool = False
+) -> ListReply:
+    """Return a page of the applied state, without yielding to the event loop."""
     bounds = frame.bounds
 
     def merge(reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> Merge:
@@ -128,6 +142,8 @@ def _spans(server: GroupServer, frame: RangeFrame) -> list[Range | Answer]:
     """Return each shard's row range beyond its cursor, or the shard's rejection."""
     starts = frame.page.cursors
     shards = [start.shard for start in starts]
+    if frame.bounds == WHOLE_PREFIX:
+        return server.machine.spans(shards, [start.after for start in starts], frame.page.prefix)
     whole = server.machine.spans(shards, [None] * len(shards), frame.page.prefix)
     cursors = dict.fromkeys([start.after for start in starts])  # usually one for all shards
     left = {after: frame.bounds.after_cursor(after) for after in cursors}

@@ -9,6 +9,7 @@ from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardctrler.types import ConfigNumber, View
+from shardkv.group.server.compact_lists import serve_compact
 from shardkv.group.server.export_pages import serve_export
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.invalid_operations import serve_valid_part
@@ -20,6 +21,7 @@ from shardkv.group.server.service import (
     StoreService,
     decode_or_refuse,
 )
+from shardkv.protocol.compact_lists import LIST_COMPACT, decode_compact
 from shardkv.protocol.export_pages import LIST_EXPORT, encode_export_page
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
@@ -44,6 +46,7 @@ from shardkv.protocol.views import (
 )
 
 _BUSY: Final = encode_read_reply(ReadReply(Status.BUSY))
+_LIST_BUSY: Final = encode_list_reply(ListReply(Status.BUSY))
 
 
 class ReadService:
@@ -69,6 +72,7 @@ class ReadService:
         transport.serve(PAGE, self.page)
         transport.serve(READ, self.read)
         transport.serve(LIST, self.list_)
+        transport.serve(LIST_COMPACT, self.list_compact)
         transport.serve(LIST_RANGE, self.list_range)
         transport.serve(LIST_LEVEL, partial(self.list_range, flags_prefixes=True))
         transport.serve(LIST_EXPORT, self.list_export)
@@ -117,6 +121,15 @@ class ReadService:
             return encode_list_reply(await serve_list(server, frame))
 
         return await self._scan(frame, answer, encode_list_reply)
+
+    async def list_compact(self, body: bytes) -> bytes:
+        """Serve a compact request for a page."""
+        request = decode_or_refuse(decode_compact, body)
+        server = self._service.groups.get(request.options.gid)
+        if server is None:
+            return encode_list_reply(ListReply(Status.NO_SUCH_GROUP))
+        answer = partial(serve_compact, server, request)
+        return await self._run_admitted(len(request.options.shards), answer, _LIST_BUSY)
 
     async def list_range(self, body: bytes, *, flags_prefixes: bool = False) -> bytes:
         """Serve a request for a page of a range."""
@@ -168,12 +181,9 @@ class ReadService:
         server = self._service.groups.get(frame.gid)
         if server is None:
             return reject(ListReply(Status.NO_SUCH_GROUP))
-        try:
-            return await self._run_admitted(
-                len(frame.cursors), lambda: answer(server), reject(ListReply(Status.BUSY))
-            )
-        except BadFrame as error:
-            raise Refused(INVALID_ARGUMENT, str(error)) from None
+        return await self._run_admitted(
+            len(frame.cursors), lambda: answer(server), reject(ListReply(Status.BUSY))
+        )
 
     async def _run_admitted(
         self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
@@ -190,6 +200,8 @@ class ReadService:
             reply = await answer()
             service.metrics.record_frame(operations, 0, started)
             return reply
+        except BadFrame as error:
+            raise Refused(INVALID_ARGUMENT, str(error)) from None
         finally:
             service.operations -= operations
             # A stale read never yields, so only the rest of the loop's iteration shows the load.

@@ -187,20 +187,29 @@ async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListRepl
     A result of None is valid only until the caller's next `await`.
     """
     server.refresh_config(frame.config_number)
+    shards = [start.shard for start in frame.cursors]
+    positions = [(start.shard, start.position) for start in frame.cursors if start.position.epoch]
+    return await wait_for_shards(server, shards, frame.stale, frame.age_ms_max, positions)
+
+
+async def wait_for_shards(
+    server: GroupServer,
+    shards: Sequence[ShardId],
+    stale: bool,
+    age_ms_max: int,
+    positions: Sequence[tuple[ShardId, ShardPosition]],
+) -> ListReply | None:
+    """Like `wait_until_listable`, for any form of request."""
     machine = server.machine
-    starts = [start for start in frame.cursors if start.shard < machine.nshards]
-    if len(starts) < len(frame.cursors):
+    if max(shards) >= machine.nshards:
         raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
     if server.incoming:
-        await server.incoming.wait([start.shard for start in starts])
-    positions = [(start.shard, start.position) for start in starts if start.position.epoch]
-    refusal = await ReplicaReads(server).wait_until_readable(
-        frame.stale, frame.age_ms_max, positions
-    )
+        await server.incoming.wait(shards)
+    refusal = await ReplicaReads(server).wait_until_readable(stale, age_ms_max, positions)
     if refusal is None:
         return None
     applied = server.replica.applied
-    return ListReply(Status.ANSWERED, machine.config_number, applied, (refusal,) * len(starts))
+    return ListReply(Status.ANSWERED, machine.config_number, applied, (refusal,) * len(shards))
 
 
 def served_spans(

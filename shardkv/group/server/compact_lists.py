@@ -1,0 +1,116 @@
+"""Serves `list.compact` requests (`shardkv/protocol/compact_lists.py`).
+
+A small page takes its keys from the key index, which saves a seek in every shard. Any other page is
+scanned, as for `list.range`. Both wait for the same read barrier (`reads.py`), and then read within
+one iteration of the event loop.
+
+Invariant: **a page from the index has the rows that a scan would return up to its last key.** The
+index has every key of the served shards, so it is used only if all requested shards are served and
+no transaction is about to write a key in the range. Keys expire through the log, so TTLs need no
+check.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shardctrler.types import ShardId
+from shardkv.group.server.group import GroupServer
+from shardkv.group.server.ranges import read_range
+from shardkv.group.server.reads import wait_for_shards
+from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
+from shardkv.group.statemachine.rows import row_version
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.limits import PAGE_BYTES_MAX
+from shardkv.protocol.compact_lists import CompactPage, CompactRequest, encode_compact_page
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ShardPage, encode_list_reply
+from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
+
+INDEXED_ROWS_MAX: Final = 200
+"""A larger page is scanned, because a scan reads each further row faster than a lookup does."""
+
+
+async def serve_compact(server: GroupServer, request: CompactRequest) -> bytes:
+    """Return the encoded response of this replica."""
+    options = request.options
+    server.refresh_config(options.config_number)
+    rejection = await wait_for_shards(server, options.shards, options.stale, options.age_ms_max, ())
+    if rejection is not None:
+        return encode_list_reply(rejection)
+    page = read_indexed(server, request, server.replica.store.reader.get)
+    return _scan(server, request) if page is None else encode_compact_page(page)
+
+
+def _scan(server: GroupServer, request: CompactRequest) -> bytes:
+    reply = read_range(server, request.expand())
+    more = False
+    for part in reply.parts:
+        if not isinstance(part, ShardPage):
+            return encode_list_reply(reply)
+        more = more or part.more
+    keys, versions, values = zip(*reply.rows, strict=True) if reply.rows else ((), (), ())
+    wanted = values if request.options.values else None
+    return encode_compact_page(CompactPage(more, server.rsm.is_leader, keys, versions, wanted))
+
+
+def read_indexed(
+    server: GroupServer, request: CompactRequest, get: Callable[[bytes], bytes | None]
+) -> CompactPage | None:
+    """Return a page of the applied state, or None if it must be scanned.
+
+    Another thread may call this under the rules in `shardkv/node/embedded_reads.py`.
+
+    Args:
+        get: Returns the row with a row key.
+    """
+    options, prefix, after, bounds = request
+    may_be_large = options.rows_max > INDEXED_ROWS_MAX
+    if may_be_large and after is not None:
+        return None  # The pages of a long scan are no reason to build an index.
+    start, end = prefix, prefix_end(prefix)
+    if after is not None or bounds != WHOLE_PREFIX:
+        # Permissions rely on the range staying within the prefix.
+        narrowed = bounds.after_cursor(after).intersect(start, end)
+        start, end = narrowed.start, narrowed.end
+    if not _is_readable(server.machine, options.shards, start, end):
+        return None
+    rows_max = min(options.rows_max, INDEXED_ROWS_MAX)
+    keys = server.key_index.keys(start, end, bounds.reverse, rows_max + 1)
+    if keys is None or (may_be_large and len(keys) > rows_max):
+        return None
+
+    held, routing = server.machine.shards, server.routing
+    wants_every_shard = len(options.shards) == len(held)
+    bytes_left = min(options.bytes_max, PAGE_BYTES_MAX)
+    versions: list[int] = []
+    values: list[bytes] = []
+    for key in keys[:rows_max]:
+        shard = routing(key)
+        if not wants_every_shard and shard not in options.shards:
+            return None  # The client asks another group about this shard.
+        row_key = held[shard].data_prefix + key
+        row = get(row_key)
+        if row is None:
+            return None  # The event loop has deleted the key while another thread was here.
+        bytes_left -= len(key) + len(row) + ROW_OVERHEAD_BYTES
+        if bytes_left < 0 and versions:
+            break
+        versions.append(row_version(row_key, row))
+        values.append(row[VERSION_BYTES:])
+    count = len(versions)
+    wanted = values if options.values else None
+    return CompactPage(count < len(keys), server.rsm.is_leader, keys[:count], versions, wanted)
+
+
+def _is_readable(
+    machine: StoreMachine, shards: Sequence[ShardId], start: bytes, end: bytes | None
+) -> bool:
+    """Return whether all of these shards are served, and have no write lock in the range."""
+    held = machine.shards
+    for shard in shards:
+        if not held[shard].can_fast_read:
+            if not machine.serves(shard):
+                return False
+            for key in tuple(held[shard].txns.write_locks):
+                if start <= key and (end is None or key < end):
+                    return False
+    return True
