@@ -150,11 +150,7 @@ def blocking_iterator(
         wrapper: BlockingWrapper[Wrapped], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> Iterator[T]:
         rows: AsyncIterator[T] = getattr(wrapper._wrapped, name)(*arguments, **kwargs)
-        on_loop = wrapper._on_loop  # The listing stays with the client that started it.
-        while chunk := on_loop(_next_rows, rows):
-            yield from chunk
-            if len(chunk) < ROWS_PER_FETCH:  # This saves a round trip just to see the end.
-                return
+        yield from iterate_on_loop(wrapper._on_loop, rows)
 
     with suppress(ValueError):
         signature = inspect.signature(call)
@@ -162,6 +158,14 @@ def blocking_iterator(
             shown = signature.replace(return_annotation=GenericAlias(Iterator, rows[:1]))
             iterate.__signature__ = shown  # type: ignore[attr-defined]  # for `help`
     return iterate
+
+
+def iterate_on_loop(on_loop: LoopCaller, rows: AsyncIterator[T]) -> Iterator[T]:
+    """Yield the rows of an asynchronous iterator, which stays with the client that started it."""
+    while chunk := on_loop(_next_rows, rows):
+        yield from chunk
+        if len(chunk) < ROWS_PER_FETCH:  # This saves a round trip just to see the end.
+            return
 
 
 async def _next_rows(rows: AsyncIterator[T]) -> Sequence[T]:

@@ -57,6 +57,12 @@ PAUSE_SECONDS: Final = 1.0
 Its cause may persist, as with an overloaded or older node, and would double the nodes' work.
 """
 
+FetchPages = Callable[[Sequence[CompactRequest], float], Sequence[CompactPage] | None]
+"""Returns the page of each request within a timeout, or None if it cannot send the requests.
+
+It raises `PagesUnavailable` if it has sent them in vain.
+"""
+
 
 class _FirstPage(NamedTuple):
     rows: Sequence[ListEntry]
@@ -67,18 +73,9 @@ class BlockingLists:
     """The listings of one blocking client, for any number of threads. `Clerk` documents them.
 
     Create it on the client's event loop.
-
-    Args:
-        fetch: Returns the page for each request within a timeout, or None if it has not sent them.
-            It raises `PagesUnavailable` if it has sent them in vain.
     """
 
-    def __init__(
-        self,
-        clerk: Clerk,
-        on_loop: LoopCaller,
-        fetch: Callable[[Sequence[CompactRequest], float], Sequence[CompactPage] | None],
-    ) -> None:
+    def __init__(self, clerk: Clerk, on_loop: LoopCaller, fetch: FetchPages) -> None:
         self._on_loop, self._fetch = on_loop, fetch
         self._lists, self._cluster = clerk._internals.lists, clerk.session().cluster
         engine = clerk._internals.engine

@@ -72,10 +72,13 @@ from shardkv.protocol.commands import IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from labrpc.grpc.client.blocking import BlockingConnection
     from labrpc.grpc.client.blocking_pool import BlockingPool
+    from shardkv.client.blocking_lists import BlockingLists, FetchPages
+    from shardkv.client.listing import ListPage
 
 THREADS_MAX: Final = 8
 """While more threads than this are in a call, all of them use the engine.
@@ -130,6 +133,7 @@ class CallingThread:
         # An operation gets a future of its own only if it reaches the engine.
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
+        self._lists: BlockingLists | None = None
         self.transactions = BlockingTransactions(clerk, self._run, on_loop, self._unsent)
 
     @property
@@ -140,6 +144,15 @@ class CallingThread:
     def is_crowded(self) -> bool:
         """Whether a call by one more thread would use the engine."""
         return len(self._threads) >= THREADS_MAX
+
+    @property
+    def lists(self) -> "BlockingLists":
+        if self._lists is None:
+            self._lists = self._on_loop(self._new_lists)
+        return self._lists
+
+    def list_page(self, *arguments: Any, **options: Any) -> "ListPage":
+        return self.lists.list_page(*arguments, **options)
 
     def get(
         self,
@@ -446,6 +459,17 @@ class CallingThread:
             self._loop.call_soon_threadsafe(function, *arguments)
 
     # On the event loop
+
+    async def _new_lists(self) -> "BlockingLists":
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.blocking_lists import BlockingLists
+
+            return BlockingLists(self._clerk, self._on_loop, self._page_source())
+
+    def _page_source(self) -> "FetchPages":
+        from shardkv.client.leader_pages import LeaderPages
+
+        return LeaderPages(self._leaders, self._pool, self._is_replaced).fetch
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

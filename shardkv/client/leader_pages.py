@@ -48,7 +48,7 @@ class LeaderPages:
     def fetch(
         self, requests: Sequence[CompactRequest], seconds: float
     ) -> Sequence[CompactPage] | None:
-        """See `BlockingLists`."""
+        """See `blocking_lists.FetchPages`."""
         connections: list[BlockingConnection] = []
         try:
             for request in requests:

@@ -1,13 +1,15 @@
 """The clients of an embedded store, which bypass the transport for single gets and plain writes.
 
-Gets are served by `EmbeddedReads`. A blocking write goes through the request engine as usual, which
+Gets and small blocking listings are served by `EmbeddedReads`.
+
+A blocking write goes through the request engine as usual, which
 numbers it and enforces its timeout, but its first attempt is proposed without a frame. The link
 receives the result as if it had sent that frame, so a retry reuses the sequence number, and the
 write is applied at most once.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from sys import is_finalizing
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -27,10 +29,12 @@ from shardkv.group.server.write_pacing import WritePacer
 from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Mutation
+from shardkv.protocol.compact_lists import CompactPage, CompactRequest
 from shardkv.protocol.kv import FailureReason, Proposal, Reply, Status
 from shardkv.types import Answer, Row
 
 if TYPE_CHECKING:
+    from shardkv.client.blocking_lists import FetchPages
     from shardkv.client.usage_reports import HotReport
 
 GETS_PER_YIELD: Final = 8
@@ -107,7 +111,20 @@ class EmbeddedCalls(CallingThread):
     def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         return self._on_loop(self._begin, engine, pending, timeout)
 
+    def _read_pages(
+        self, requests: Sequence[CompactRequest], seconds: float
+    ) -> Sequence[CompactPage] | None:
+        if is_finalizing():
+            return None
+        self._yield_gil()
+        (request,) = requests  # An embedded store has one group.
+        page = self._reads.read_page(request)
+        return None if page is None else (page,)
+
     # On the event loop
+
+    def _page_source(self) -> "FetchPages":
+        return self._read_pages
 
     def _begin(
         self, engine: Operations, pending: Pending, timeout: float | None

@@ -1,7 +1,7 @@
-"""Gets of an embedded store, served from the applied state without a frame or a read barrier.
+"""Reads of an embedded store, served from the applied state without a frame or a read barrier.
 
 The group has one voter, so no other leader can acknowledge a write, and ReadIndex needs no message.
-A get, on any thread, is linearizable because:
+A get or a small listing, on any thread, is linearizable because:
 
 - An entry is durable before it commits, and is applied before it is acknowledged. Once the leader
   has applied an entry of its own term, it has also applied those from before a restart.
@@ -22,9 +22,11 @@ from raft.disk.data_store import ReplicaData
 from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
+from shardkv.group.server.compact_lists import read_indexed
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.traffic_sampler import Sampled, TrafficSampler
 from shardkv.group.statemachine.rows import RowDamaged
+from shardkv.protocol.compact_lists import CompactPage, CompactRequest
 from shardkv.types import Row
 
 SAMPLE_SECONDS: Final = 0.1
@@ -62,6 +64,19 @@ class EmbeddedReads:
             return None
         self.served.append(key)
         return row
+
+    def read_page(self, request: CompactRequest) -> CompactPage | None:
+        """Like `read`, for a page that the key index can provide."""
+        replica = self.server.replica
+        core = replica.core
+        applied = core.applied
+        try:
+            page = read_indexed(self.server, request, self.get)
+        except (Unavailable, RowDamaged):
+            return None
+        if not replica.is_leader or replica.store.applied.term != core.term:
+            return None
+        return page if core.commit == applied else None
 
     def get(self, row_key: bytes) -> bytes | None:
         return self._get(self._prefix + row_key)

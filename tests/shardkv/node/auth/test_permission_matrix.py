@@ -28,6 +28,7 @@ from shardkv.node import grpc_kv
 from shardkv.protocol import (
     admin,
     change_feed,
+    compact_lists,
     export_pages,
     hinted_handoff,
     kv,
@@ -44,6 +45,7 @@ from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from shardkv.types import Answer, Code
 from tests.support.http import JSON
 from tests.support.limited_users import SHARDS, shard_of
+from tests.support.listing_replies import compact_request
 from tests.support.permission_matrix import (
     BOUNDED_PREFIXES,
     FILE,
@@ -578,6 +580,12 @@ NATIVE = [
         rpc(method, READ, PREFIXES + BOUNDED_PREFIXES, range_page)
         for method in (ranges.LIST_RANGE, ranges.LIST_LEVEL, ranges.COUNT, ranges.COUNT_USER_KEYS)
     ],
+    rpc(
+        compact_lists.LIST_COMPACT,
+        READ,
+        PREFIXES + BOUNDED_PREFIXES,
+        lambda *selected: compact_request(ranges.decode_range(range_page(*selected))),
+    ),
     rpc(change_feed.CHANGE_FEED, READ, KEYS + PREFIXES, feed),
     rpc(usage.SCAN, READ, PREFIXES, scan),
     rpc(

@@ -33,6 +33,7 @@ from shardkv.process.node import Node
 from shardkv.protocol import (
     admin,
     change_feed,
+    compact_lists,
     export_pages,
     hinted_handoff,
     kv,
@@ -50,6 +51,7 @@ from shardkv.transactions import Value
 from shardkv.types import Put
 from tests.support.http import JSON, World, with_world
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
+from tests.support.listing_replies import compact_request
 from tests.support.ports import free_base_port
 from tests.support.seeds import some
 from tests.support.users import NOBODY, OPS, READER, TABLE, WRITER, bearer, user
@@ -99,6 +101,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         lists.LIST: lists.encode_list(page),
         ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
         ranges.LIST_LEVEL: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
+        compact_lists.LIST_COMPACT: compact_request(ranges.RangeFrame(page, ranges.Bounds())),
         export_pages.LIST_EXPORT: lists.encode_list(page),
         ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
         ranges.COUNT_USER_KEYS: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),

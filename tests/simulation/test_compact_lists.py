@@ -1,0 +1,139 @@
+"""Compact listings on a simulated cluster. `test_ranges.py` compares their results with a model."""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from shardkv import OutcomeUnknown, Put, Unavailable
+from shardkv.client.compact_pages import OLDER_NODE_SECONDS
+from shardkv.group.server.compact_lists import read_indexed
+from shardkv.group.server.ranges import read_range
+from shardkv.protocol.compact_lists import LIST_COMPACT, CompactRequest, PageOptions
+from shardkv.protocol.lists import LIST, ShardPage
+from shardkv.protocol.ranges import Bounds
+from tests.support.seeds import some
+from tests.support.weaker_reads import run_scenario
+
+pytestmark = pytest.mark.slow
+
+
+def word(rng, least=0):
+    return bytes(rng.choices(b"\0ab\xff", k=rng.randint(least, 3)))
+
+
+def random_request(rng, server):
+    every = range(server.machine.nshards)
+    shards = {shard for shard in every if server.machine.serves(shard)}
+    if not shards or rng.random() < 0.3:  # The client has another configuration.
+        shards ^= {rng.choice(every)}
+    limits = rng.choice([1, 3, 2000]), rng.choice([1, 100, 10**6])
+    options = PageOptions(
+        server.gid, 0, False, 0, rng.random() < 0.5, *limits, tuple(shards) or (0,)
+    )
+    bounds = Bounds(word(rng), rng.choice([None, word(rng)]), rng.random() < 0.5)
+    after = rng.choice([None, word(rng)])
+    return CompactRequest(options, word(rng)[:1], after, rng.choice([Bounds(), bounds]))
+
+
+def compare_with_a_scan(server, request):
+    """Check the page from the index, and return its kind."""
+    page = read_indexed(server, request, server.replica.store.reader.get)
+    unlimited = request.options._replace(rows_max=2000, bytes_max=10**6)
+    scan = read_range(server, request._replace(options=unlimited).expand())
+    is_complete = all(isinstance(part, ShardPage) and not part.more for part in scan.parts)
+    if page is None:
+        return "scanned" if is_complete else "locked or moved"
+    assert is_complete, request
+    assert page.more <= len(page.keys) <= request.options.rows_max
+    assert page.entries() == (scan.rows[: len(page.keys)] if page.more else scan.rows), request
+    return "partial" if page.more else "complete"
+
+
+@pytest.mark.parametrize("seed", some(range(4)))
+def test_the_index_agrees_with_a_scan_during_transactions_expiry_and_moves(seed):
+    async def scenario(world):
+        rng, outcomes = Random(seed), Counter()
+
+        async def write():
+            for step in range(100):
+                keys = sorted({word(rng, 1) for _ in range(3)})
+                with suppress(Unavailable, OutcomeUnknown):
+                    await world.clerk.txn([], [Put(key, b"%d" % step) for key in keys])
+                    await world.clerk.delete(word(rng, 1))
+                    await world.clerk.put(word(rng, 1), b"", ttl=1)
+                if step % 20 == 19:
+                    await world.admin.move(rng.randrange(10), rng.randint(1, 2))
+                await asyncio.sleep(0.02)
+
+        writing = asyncio.create_task(write())
+        while not writing.done():
+            await asyncio.sleep(0.002)
+            for node in world.cluster.nodes.values():
+                server = node.assembly.service.groups[rng.randint(1, 2)]
+                outcomes[compare_with_a_scan(server, random_request(rng, server))] += 1
+        await writing
+        assert len(outcomes) == 4 and min(outcomes.values()) > 50, outcomes
+
+    run_scenario(scenario, groups=2)
+
+
+def record_listings(world, monkeypatch):
+    """Return a list that receives the method, address and time of each request for a page."""
+    transport, sent = world.clerk._internals.engine.network.transport, []
+    call = transport.call
+
+    def recording(to, method, body, **options):
+        if method.startswith(LIST):
+            sent.append((method, to, asyncio.get_running_loop().time()))
+        return call(to, method, body, **options)
+
+    monkeypatch.setattr(transport, "call", recording)
+    return sent
+
+
+async def keys_of(world, **options):
+    return [row.key async for row in world.clerk.list("w", **options)]
+
+
+def test_a_listing_finds_the_leaders_and_asks_each_once_in_parallel(monkeypatch):
+    async def scenario(world):
+        sent = record_listings(world, monkeypatch)
+        for _ in range(30):
+            sent.clear()
+            assert await keys_of(world) == [b"warm"]
+
+        leaders = [world.node(gid, leads=True).address for gid in (1, 2, 3)]
+        assert sorted(sent) == [(LIST_COMPACT, leader, sent[0][2]) for leader in sorted(leaders)]
+
+    run_scenario(scenario, groups=3)
+
+
+def test_an_older_node_is_remembered_until_it_may_have_been_upgraded(monkeypatch):
+    async def scenario(world):
+        handlers = world.node(1, leads=True).transport._handlers
+        handler = handlers.pop(LIST_COMPACT)
+        sent = record_listings(world, monkeypatch)
+        assert await keys_of(world) == await keys_of(world) == [b"warm"]
+        handlers[LIST_COMPACT] = handler
+        await asyncio.sleep(OLDER_NODE_SECONDS)
+        assert await keys_of(world) == [b"warm"]
+
+        assert [method for method, _, _ in sent] == [LIST_COMPACT, LIST, LIST, LIST_COMPACT]
+
+    run_scenario(scenario)
+
+
+def test_a_leader_without_a_quorum_does_not_list_from_its_index():
+    async def scenario(world):
+        server = world.node(1, leads=True).assembly.service.groups[1]
+        await world.until(lambda: server.key_index.keys(b"w", b"x", False, 9) is not None)
+        for node in world.cluster.nodes.values():
+            world.cut_off(node)
+
+        with pytest.raises(Unavailable):
+            await keys_of(world, timeout=1)
+
+    run_scenario(scenario)
