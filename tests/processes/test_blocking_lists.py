@@ -97,7 +97,7 @@ def test_internal_rows_and_expired_keys_stay_hidden(kv):
 
 def test_invalid_arguments_and_a_closed_store_raise_the_usual_errors(kv):
     warm(kv, "none/")
-    for options in [{"limit": 0}, {"limit": True}, {"values": 1}, {"timeout": -1}, {"max_age": 1}]:
+    for options in [{"limit": 0}, {"limit": True}, {"values": 1}, {"timeout": ""}, {"max_age": 1}]:
         with pytest.raises(shardkv.InvalidArgument):
             keys_of(kv, "none/", **options)
     rows = kv.list("none/")
@@ -202,13 +202,15 @@ class Counters:
 @pytest.mark.release
 def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
-    tls = variables(Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1", "localhost"]))
+    files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1", "localhost"])
+    tls = variables(files)
     with running(tmp_path / "cluster", groups=2, settings=tls) as cluster:
         protect(cluster, **tls)
         token = add_user(cluster, "app", "--write", "app/", **tls)
-        for name, value in {**tls, "SHARDKV_TOKEN_FILE": str(token)}.items():
-            monkeypatch.setenv(name, value)
-        with shardkv.connect(cluster.endpoints, timeout=60) as kv, ThreadPoolExecutor(3) as threads:
+        kv = shardkv.connect(
+            cluster.endpoints, timeout=60, tls=files, token=token.read_text().strip()
+        )
+        with kv, ThreadPoolExecutor(3) as threads:
             counters = Counters(kv)
             warm(kv, "app/")
             with pytest.raises(shardkv.PermissionDenied):
