@@ -112,6 +112,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "after convergence, no group holds data, sessions or frozen state of a shard that it "
         "does not own [end of run]"
     ),
+    "S13": (
+        "a replica's key index returns exactly the keys that a scan of its served shards finds "
+        "(`key_index_checker.py`) [periodically, while entries are applied]"
+    ),
     # Clients.
     "C1": (
         "the client history of each key is linearizable (a black-box check that also fails if "

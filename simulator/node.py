@@ -33,6 +33,7 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
+from shardkv.group.server.key_index_budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.phases import Phase
 from shardkv.node.admin_service import AdminService
@@ -49,6 +50,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.placement import Volume
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
+from simulator.key_index_checker import SIMULATED_LIMITS, KeyIndexChecker
 from simulator.observer import Observer
 from simulator.store_invariants import WatchedMachine
 from simulator.weaker_reads import watch_barrier
@@ -100,6 +102,7 @@ class WatchedHost(Host):
     last_barrier: dict[GroupId, "asyncio.Future[None]"]
     """The most recently requested read barrier of each group."""
     sim_cluster: NodeEnvironment
+    key_indexes: KeyIndexChecker
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         self.sim_cluster.on_group_recovered(gid, uuid, self.replicas[gid].core.log)
@@ -121,6 +124,7 @@ class WatchedHost(Host):
         if waiting and waiting[-1] is not self.last_barrier.get(replica.gid):
             self.last_barrier[replica.gid] = waiting[-1]
             watch_barrier(self.watchers[replica.gid], self.node, replica, waiting[-1])
+        self.key_indexes.on_wake(replica)
         Host._wake(self, replica)  # hot path, so avoid `super`
 
 
@@ -301,19 +305,28 @@ class SimNode:
             rng=Random(rng.random()),
             new_machine=cluster.new_machine,
             services=NodeServices(
+                key_indexes=KeyIndexBudget(limits=SIMULATED_LIMITS),
                 has_disk_space=lambda: space.has_disk_space,
                 group_commit_min=2,  # so that a few clients exercise group commit
                 now=lambda: self._loop.time() + self.clock_offset,
                 write_quorum=cluster.write_quorum,
             ),
         )
+        self.host.key_indexes = self._new_key_index_checker(self.assembly)
         await self.assembly.open()
-        if cluster.keeps:
-            self.assembly.start_hinted_handoff(
-                self.drive.disk(HINTS), cluster.keeps, wall_ms=lambda: int(self._loop.time() * 1000)
-            )
+        self._start_hinted_handoff(self.assembly)
         if cluster.heal is not None:
             self._start_maintenance(self.assembly, self.host, transport, Random(rng.random()))
+
+    def _new_key_index_checker(self, assembly: GroupServices) -> KeyIndexChecker:
+        rng = self._cluster.chance.rng(f"key-index/{self.name}/{self.starts}")
+        return KeyIndexChecker(self.name, assembly.service.groups, self._cluster.observer, rng)
+
+    def _start_hinted_handoff(self, assembly: GroupServices) -> None:
+        if prefixes := self._cluster.keeps:
+            assembly.start_hinted_handoff(
+                self.drive.disk(HINTS), prefixes, wall_ms=lambda: int(self._loop.time() * 1000)
+            )
 
     def _start_maintenance(
         self, assembly: GroupServices, host: Host, transport: SimTransport, rng: Random
