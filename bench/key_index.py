@@ -11,6 +11,7 @@ import asyncio
 import gc
 import time
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -69,7 +70,8 @@ def measure_listing(
     store: Store, probe: IndexProbe, keys: range, seconds: float
 ) -> dict[str, float]:
     index, rng = probe.index, Random(1)
-    figures: dict[str, float] = {}
+    # The first scan after a bulk write sorts the write buffer, with or without an index.
+    figures = {"first_listing_ms": timed(lambda: list(store.list(b"key/", limit=10))) * 1000}
     stall = asyncio.run_coroutine_threadsafe(probe.longest_stall(seconds), probe.loop)
     started, windows = time.perf_counter(), []
 
@@ -87,8 +89,8 @@ def measure_listing(
     figures["index_mb"] = index.pages.size / 1e6
     if "warm_seconds" in figures:
         bounds = [(b"key/%08d" % n, b"key/%08d" % (n + 10)) for n in rng.choices(keys, k=1000)]
-        took = timed(lambda: [index.keys(start, end, False, 100) for start, end in bounds])
-        figures["lookup_us"] = took / len(bounds) * 1e6
+        times = [timed(partial(index.keys, start, end, False, 100)) for start, end in bounds]
+        figures["lookup_us"] = median(times) * 1e6
     figures["release_ms"] = probe.release() * 1000
     return figures
 
