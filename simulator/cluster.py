@@ -98,6 +98,8 @@ class SimCluster:
         self.changes_in_flight = 0  # configuration changes that administrators have in flight
         self.lease_options: Callable[[str, int], LeaseOptions] | None = None
         """Returns a node's part in read leases, given its name and the number of its start."""
+        self.stresses_key_indexes = True
+        """Whether nodes start with the limits and lookups of `key_index_checker.py`."""
         self.may_be_ruined = False
         """Whether disks may be corrupted beyond what the other replicas can repair."""
         self.placement = placement or {

@@ -87,6 +87,7 @@ class NodeEnvironment(Protocol):
     keeps: tuple[str, ...]
     write_quorum: int
     may_be_ruined: bool
+    stresses_key_indexes: bool
     lease_options: Callable[[str, int], LeaseOptions] | None
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine: ...
@@ -124,7 +125,8 @@ class WatchedHost(Host):
         if waiting and waiting[-1] is not self.last_barrier.get(replica.gid):
             self.last_barrier[replica.gid] = waiting[-1]
             watch_barrier(self.watchers[replica.gid], self.node, replica, waiting[-1])
-        self.key_indexes.on_wake(replica)
+        if self.sim_cluster.stresses_key_indexes:
+            self.key_indexes.on_wake(replica)
         Host._wake(self, replica)  # hot path, so avoid `super`
 
 
@@ -294,6 +296,7 @@ class SimNode:
         self.host.watch_leaders(transport.is_unreachable)
         space = self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         self.host.catch_up.read_usage = space.measure
+        index_limits = SIMULATED_LIMITS if cluster.stresses_key_indexes else None
         self.assembly = GroupServices(
             self.host,
             transport,
@@ -305,7 +308,7 @@ class SimNode:
             rng=Random(rng.random()),
             new_machine=cluster.new_machine,
             services=NodeServices(
-                key_indexes=KeyIndexBudget(limits=SIMULATED_LIMITS),
+                key_indexes=KeyIndexBudget(limits=index_limits),
                 has_disk_space=lambda: space.has_disk_space,
                 group_commit_min=2,  # so that a few clients exercise group commit
                 now=lambda: self._loop.time() + self.clock_offset,
