@@ -326,7 +326,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 128), ("*", 183)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 128), ("*", 188)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

@@ -189,6 +189,7 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
 
         return answer_if_upgraded
 
+    monkeypatch.setattr(read_service, "serve_compact", unless_old(read_service.serve_compact))
     monkeypatch.setattr(read_service, "serve_range", unless_old(ranges.serve_range))
     monkeypatch.setattr(read_service, "serve_count", unless_old(ranges.serve_count))
 
