@@ -1,14 +1,16 @@
-"""The blocking client's locks, which wrap those of `locks.py`."""
+"""The blocking client's locks, which wrap those of `locks.py`.
+
+A cluster client first tries to acquire and release a lock on the calling thread (`free_locks.py`).
+"""
 
 import asyncio
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
-from raft.host.background import start_background_task
 from shardkv.client.blocking import (
     Cleanup,
     LoopCaller,
@@ -20,13 +22,15 @@ from shardkv.client.blocking import (
 from shardkv.client.loop_thread import process_init_lock
 from shardkv.client.recipes import locks
 from shardkv.client.recipes.self_deadlock import LockBlock
-from shardkv.errors import Closed, Forked
+from shardkv.errors import Closed, Forked, InvalidArgument, LockLost
 
 if TYPE_CHECKING:
     from shardkv.client.recipes.blocking_files import Files
+    from shardkv.client.recipes.free_locks import FreeLocks, ThreadClaim
 
 
 T = TypeVar("T")
+_USER: Final = "user"
 
 
 class HeldLock:
@@ -47,6 +51,10 @@ class HeldLock:
         self.lost = threading.Event()
         self._wrapped = held
         self._on_loop = on_loop
+        self._thread_claim: ThreadClaim | None = None
+
+    def _on_lost(self) -> None:
+        self.lost.set()
 
     @property
     def sure(self) -> bool:
@@ -61,8 +69,32 @@ class HeldLock:
         self._wrapped.check()
 
     def release(self) -> bool:
-        was_held = self._on_loop(Cleanup(self._wrapped.release))
+        try:
+            return self._release(self._on_loop)
+        except BaseException:
+            with suppress(Closed, Forked):
+                self._on_loop(Cleanup(self._abandon))
+            raise
+
+    def _release(self, on_loop: LoopCaller) -> bool:
+        """Release the lock. After an exception, the caller must have the loop run `_abandon`."""
+        claim = self._thread_claim
+        was_held = None if claim is None else claim.try_release(self._wrapped)
+        if was_held is None:
+            was_held = on_loop(Cleanup(self._release_on_loop))
         return not self.lost.is_set() if was_held is None else was_held
+
+    async def _release_on_loop(self) -> bool:
+        if self._thread_claim is None or self._thread_claim.adopt():
+            return await self._wrapped.release()
+        self._wrapped._mark_released()  # An earlier call deletes the claim on its own thread.
+        return True
+
+    async def _abandon(self) -> None:
+        """Release the lock, wherever an exception has interrupted a thread's use of it."""
+        await self._release_on_loop()
+        if self._thread_claim is not None and not self._thread_claim.adopt():
+            await self._thread_claim.withdraw()
 
     release.__doc__ = locks.HeldLock.release.__doc__
     txn = blocking_with_iterables(locks.HeldLock.txn)
@@ -92,6 +124,58 @@ class HeldLock:
         return Files(self)
 
 
+class _Acquisition:
+    """One use of a `Lock`, from entering its `with` block to leaving it."""
+
+    held: HeldLock | None = None
+    _thread_claim: "ThreadClaim | None" = None
+    _waiting: "asyncio.Task[Any] | None" = None
+
+    def __init__(self, lock: locks.Lock, on_loop: LoopCaller, block: LockBlock) -> None:
+        self._lock, self._on_loop, self.block = lock, on_loop, block
+
+    def acquire(self, free_locks: "FreeLocks | None") -> HeldLock:
+        """Wait for the lock. After an exception, the caller must have the loop run `abandon`."""
+        own = self._lock.own(self.block)
+        if own is None and free_locks is not None:
+            claim = self._thread_claim = free_locks.new_claim(self._lock)
+            if claim is not None and (held := claim.try_acquire()) is not None:
+                self._hold(held)
+                free_locks.adopt_later(claim)
+        if self.held is None:
+            self._on_loop(self._acquire_on_loop, own)
+        assert self.held is not None
+        self.block.record_held(self._lock._clerk, self.held._wrapped)
+        return self.held
+
+    def _hold(self, held: locks.HeldLock) -> None:
+        wrapper = HeldLock(held, self._on_loop)
+        wrapper._thread_claim = self._thread_claim
+        self.held = wrapper
+        # Through the wrapper, the claim also keeps its store open while the lock is held.
+        held._claim.on_lost = wrapper._on_lost
+
+    async def _acquire_on_loop(self, own: LockBlock | None) -> None:
+        self._waiting = asyncio.current_task()
+        try:
+            if (claim := self._thread_claim) is not None:
+                self._hold(await self._lock._acquire(claim.resume, claim.age))
+            else:
+                async with nullcontext() if own is None else own.guard_wait():
+                    self._hold(await self._lock._acquire())
+        finally:
+            self._waiting = None
+
+    async def abandon(self) -> None:
+        """Leave the lock's queue, however far the thread got."""
+        if self.held is not None:
+            await self.held._abandon()
+        elif self._waiting is not None:
+            self._waiting.cancel()  # The task then deletes its claim.
+        elif self._thread_claim is not None and not self._thread_claim.adopt():
+            await self._thread_claim.withdraw()
+
+
 class Lock:
     """A distributed lock, returned by `Store.lock`.
 
@@ -116,7 +200,8 @@ class Lock:
         """
         self._new_lock, self._get_caller = make, get_caller
         self._bound_caller: LoopCaller | None = None
-        self._monitor: asyncio.Task[None] | None = None
+        self._get_free_locks: Callable[[], FreeLocks | None] = lambda: None
+        self._entered: _Acquisition | None = None
         if not lazy:
             self._bind()
 
@@ -126,29 +211,23 @@ class Lock:
             lock = self._new_lock()
             with process_init_lock():  # All threads must get the same one.
                 if on_loop != self._bound_caller:
+                    self._in_use: dict[str, _Acquisition] = {}
+                    self._entered = None
                     self._on_loop, self._lock, self._bound_caller = on_loop, lock, on_loop
 
     def __enter__(self) -> HeldLock:
-        found: list[HeldLock] = []
         self._bind()
         block = LockBlock(threading.current_thread(), sys._getframe(1))
-        own = self._lock.own(block)
-
-        async def acquire() -> None:
-            found.append(await self._acquire(block, own))
-
-        async def leave() -> None:
-            if found:
-                await self._release(True)
-
+        acquisition = _Acquisition(self._lock, self._on_loop, block)
         try:
-            self._on_loop(acquire)
-        except BaseException:  # Ctrl-C, or an exception from a signal handler, such as a timeout.
-            with suppress(Closed):
-                # The lock may just have been acquired, and would be renewed forever.
-                self._on_loop(leave)
+            # Unlike a mutex, this tells an interrupted thread whether it was the one to succeed.
+            if self._in_use.setdefault(_USER, acquisition) is not acquisition:
+                raise InvalidArgument(locks.IN_USE_MESSAGE)
+            self._entered = acquisition
+            return acquisition.acquire(self._get_free_locks())
+        except BaseException:  # Including Ctrl-C, or an exception from a signal handler.
+            self._abandon(acquisition)
             raise
-        return found[0]
 
     def __exit__(
         self,
@@ -156,15 +235,20 @@ class Lock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        acquisition = self._entered
         try:
-            self._on_loop(Cleanup(self._release, kind is not None))
+            if acquisition is None or acquisition.held is None:
+                return
+            self._leave(acquisition)
+            was_held = acquisition.held._release(self._on_loop)
         except Forked:
             return  # The parent process still holds the lock.
         except BaseException:
-            with suppress(Closed):
-                # A signal may have arrived before the loop started the call.
-                self._on_loop(Cleanup(self._release, True))
+            if acquisition is not None:
+                self._abandon(acquisition)
             raise
+        if not was_held and kind is None:
+            raise LockLost
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
@@ -176,20 +260,17 @@ class Lock:
                 obj=self,
             )
 
-    async def _acquire(self, block: LockBlock, own: LockBlock | None) -> HeldLock:
-        held = await self._lock.acquire_in(block, own)
-        found = HeldLock(held, self._on_loop)
+    def _leave(self, acquisition: _Acquisition) -> None:
+        """Let the next `with` block use this object."""
+        acquisition.block.leave()
+        if self._in_use.get(_USER) is acquisition:
+            self._entered = None
+            del self._in_use[_USER]
 
-        async def forward_lost() -> None:
-            await held.lost.wait()
-            found.lost.set()
-
-        self._monitor = start_background_task(
-            forward_lost(), "lock monitoring failed; a lost lock will not be reported"
-        )
-        return found
-
-    async def _release(self, is_failing: bool) -> None:
-        if self._monitor is not None:
-            self._monitor.cancel()
-        await self._lock.end(is_failing=is_failing)
+    def _abandon(self, acquisition: _Acquisition) -> None:
+        """Clean up after an exception, so that the claim is not renewed forever."""
+        try:
+            with suppress(Closed, Forked):
+                self._on_loop(Cleanup(acquisition.abandon))
+        finally:
+            self._leave(acquisition)

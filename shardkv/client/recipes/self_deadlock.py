@@ -59,10 +59,13 @@ class LockBlock:
         _blocks_by_owner.setdefault(self._owner, []).append(self)
 
     def leave(self) -> None:
-        """Forget the block, whichever thread leaves it, so that its frames can be freed."""
-        if self.held is not None:
-            self.held = self._frame = None
-            _blocks_by_owner[self._owner].remove(self)
+        """Forget the block, whichever thread leaves it, so that its frames can be freed.
+
+        This may be called after an interrupt at any point of `record_held` or of itself.
+        """
+        if self.held is not None and self in (blocks := _blocks_by_owner.get(self._owner, [])):
+            blocks.remove(self)
+        self.held = self._frame = None
 
     def find_holding_block(self, clerk: object, prefix: bytes) -> "LockBlock | None":
         """Return the block in which the same task or thread already holds this lock, if any.
