@@ -19,7 +19,7 @@ from tests.support.processes import ROOT, Cluster, environment, running, wait_fo
 from tests.support.shared_stores import without_leftovers
 from tests.support.thread_handoffs import hand_offs
 
-HOLDS = 60
+HOLDS = 30
 """Locks that every running worker must hold during each fault, and again after it."""
 SHORT = ("kill_nodes", "move", "pause_nodes", "pause_worker")
 

@@ -145,6 +145,8 @@ class _Acquisition:
         if self.held is None:
             self._on_loop(self._acquire_on_loop, own)
         assert self.held is not None
+        if free_locks is not None and self.held._wrapped._claim.was_free:
+            free_locks.record_free(self._lock._prefix)
         self.block.record_held(self._lock._clerk, self.held._wrapped)
         return self.held
 

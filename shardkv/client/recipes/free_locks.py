@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 
 SWEEP_SECONDS: Final = 0.25
 """Maximum time until the event loop adopts a held claim."""
+CONTENDED_MAX: Final = 1_024
+"""Maximum number of contended locks that a client remembers."""
 REDELETE_SECONDS: Final = (0.25, 1.0, 4.0, 16.0, 64.0)
 """Pauses between the deletes of a claim whose put was abandoned, and may still be in flight."""
 
@@ -65,14 +67,25 @@ class FreeLocks:
     def __init__(self, calls: "CallingThread", running: "RunningStore[Clerk]") -> None:
         self.calls, self.running = calls, running
         self.unadopted: dict[ThreadClaim, bool] = {}
+        self._contended: set[bytes] = set()  # The prefixes of their claims.
         self._engine = running.client._internals.engine
         self._sweeper: asyncio.Task[None] | None = None  # Only the event loop sets it.
 
     def new_claim(self, lock: locks.Lock) -> "ThreadClaim | None":
         """Return a claim that is not written yet, or None if the event loop must acquire `lock`."""
-        if lock._wait > 0 and not self.calls.is_crowded and self.running.can_block():
-            return ThreadClaim(self, lock)
-        return None
+        if lock._wait == 0 or lock._prefix in self._contended or self.calls.is_crowded:
+            return None
+        return ThreadClaim(self, lock) if self.running.can_block() else None
+
+    def record_contended(self, prefix: bytes) -> None:
+        """Leave a lock to the event loop, which batches waiters' requests, until it is free."""
+        if len(self._contended) >= CONTENDED_MAX:
+            self._contended.clear()
+        self._contended.add(prefix)
+
+    def record_free(self, prefix: bytes) -> None:
+        """Record that the event loop has acquired a lock without waiting."""
+        self._contended.discard(prefix)
 
     def adopt_later(self, claim: "ThreadClaim") -> None:
         """Have the next sweep adopt a claim, unless it is released first."""
@@ -158,6 +171,8 @@ class ThreadClaim:
             if query is not None:
                 calls.pool.release(query)
             del query  # The caller may keep an exception, and with it this stack frame.
+        if self._status is QueueStatus.BEHIND:
+            self._free_locks.record_contended(lock._prefix)
         if self._status is not QueueStatus.FIRST or self.age + SWEEP_SECONDS > self._claim.period:
             return None
         return locks.HeldLock(self._clerk, self._claim)

@@ -270,6 +270,7 @@ class Lock:
         while True:
             found = await queue_status
             if found is QueueStatus.FIRST:
+                claim.was_free = is_first_poll
                 return await claim.confirm()
             if found is QueueStatus.BEHIND:
                 if claim.lost.is_set() or self._loop.time() >= until:
@@ -386,6 +387,7 @@ class Claim:
         lost: Set when the claim is gone or must be assumed to be gone.
         on_lost: Called once, on the event loop, when `lost` is set.
         period: The seconds between renewals.
+        was_free: Whether the leader's first response said that no other claim is ahead.
     """
 
     def __init__(
@@ -395,6 +397,7 @@ class Claim:
         self.token = token
         self.lost = asyncio.Event()
         self.on_lost: Callable[[], None] | None = None
+        self.was_free = False
         self.period = min(ttl / RENEWALS, RENEW_SECONDS_MAX)
         self._clerk = clerk
         self._ttl = ttl

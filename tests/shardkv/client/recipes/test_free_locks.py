@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import signal
+import subprocess
 import sys
 import threading
 from collections import defaultdict, deque
@@ -179,6 +180,14 @@ def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
             versions = sorted(client.kv.get_row(key).version for key in client.claims())
             assert not any(waiter.done() for waiter in waiters)
         assert [waiter.result() for waiter in waiters] == versions[1:]
+
+
+def test_a_contended_lock_uses_the_event_loop_until_it_is_found_free(client: Client) -> None:
+    with client.lock(), ThreadPoolExecutor(1) as thread, pytest.raises(LockTimeout):
+        thread.submit(use, client.lock(wait=0.01)).result()
+
+    assert hand_offs(partial(use, client.lock())) == 2
+    wait_for(lambda: not hand_offs(partial(use, client.lock())), "a lock without a hand-off")
 
 
 @pytest.mark.parametrize("sweeps", [True])
@@ -371,6 +380,7 @@ def check_interrupts(client: Client, path: str, error: type[BaseException], file
                 break
         assert not raised, f"the interrupt at step {step} was swallowed"
         client.wait_until_released()
+        client.kv._free_locks()._contended.clear()
         client.warm()
     assert step > 30
 
@@ -424,6 +434,7 @@ def test_a_second_thread_at_any_line_is_refused_or_gets_its_own_claim(client: Cl
         for step in count():
             if not run_with_action(work, step, enter_too):
                 break
+            client.kv._free_locks()._contended.clear()
             client.wait_until_released()
     assert outcomes - {LockTimeout} == {type(None), InvalidArgument}
 
@@ -438,7 +449,31 @@ def test_a_second_release_at_any_line_deletes_nothing(client: Client, requests: 
     assert step > 5
 
 
-# Forks, finalizers and closing
+# Greenlets, forks, finalizers and closing
+
+GREEN = """
+from gevent import monkey
+monkey.patch_all()
+import gevent, shardkv, sys
+
+def work():
+    lock = kv.lock("green", ttl=86_400)
+    for step in range(20):
+        with gevent.Timeout(0.0001 * 2**step, False), lock as held:
+            tokens.append(held.token)
+            gevent.sleep(0)
+            assert tokens[-1] == held.token
+
+tokens = []
+with shardkv.connect(sys.argv[1]) as kv:
+    gevent.joinall([gevent.spawn(work) for _ in range(3)], raise_error=True)
+    with kv.lock("green", wait=30):
+        assert tokens and tokens == sorted(tokens)
+"""
+
+
+def test_greenlets_that_time_out_leave_no_claim(requests: Requests) -> None:
+    subprocess.run([sys.executable, "-c", GREEN, requests.address], timeout=60, check=True)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
