@@ -119,6 +119,7 @@ class LockWorkload:
 
     async def _pause_holder(self, clerk: Clerk, held: HeldLock) -> None:
         """Simulate a pause right after the client read its clock, so that it sees no time pass."""
+        assert held._claim._renewing is not None
         held._claim._renewing.cancel()
         for number in [number for number, each in self._held.items() if each is held]:
             del self._held[number]  # a paused process cannot be asked whether it holds the lock

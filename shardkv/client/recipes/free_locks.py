@@ -53,6 +53,11 @@ SWEEP_SECONDS: Final = 0.25
 """Maximum time until the event loop adopts a held claim."""
 CONTENDED_MAX: Final = 1_024
 """Maximum number of contended locks that a client remembers."""
+CROWDED_LOCKS: Final = 256
+"""Number of locks that are left to the event loop after too many threads were in a call.
+
+Those locks do not count as such calls, so the threads would otherwise return at once.
+"""
 REDELETE_SECONDS: Final = (0.25, 1.0, 4.0, 16.0, 64.0)
 """Pauses between the deletes of a claim whose put was abandoned, and may still be in flight."""
 
@@ -68,12 +73,18 @@ class FreeLocks:
         self.calls, self.running = calls, running
         self.unadopted: dict[ThreadClaim, bool] = {}
         self._contended: set[bytes] = set()  # The prefixes of their claims.
+        self._crowded_locks = 0  # A race between threads only makes this count inexact.
         self._engine = running.client._internals.engine
         self._sweeper: asyncio.Task[None] | None = None  # Only the event loop sets it.
 
     def new_claim(self, lock: locks.Lock) -> "ThreadClaim | None":
         """Return a claim that is not written yet, or None if the event loop must acquire `lock`."""
-        if lock._wait == 0 or lock._prefix in self._contended or self.calls.is_crowded:
+        if self.calls.is_crowded:
+            self._crowded_locks = CROWDED_LOCKS
+        if self._crowded_locks > 0:
+            self._crowded_locks -= 1
+            return None
+        if lock._wait == 0 or lock._prefix in self._contended:
             return None
         return ThreadClaim(self, lock) if self.running.can_block() else None
 

@@ -22,6 +22,7 @@ from labrpc.calls import CALLER, CONTROL, NORMAL
 from labrpc.errors import Refused
 from labrpc.grpc.client import blocking_pool
 from shardkv import Closed, Forked, InvalidArgument, LockLost, LockTimeout, Store
+from shardkv.client import calling_thread
 from shardkv.client.engine import operation
 from shardkv.client.recipes import free_locks, locks
 from shardkv.protocol.kv import KV, KV_3
@@ -133,6 +134,7 @@ def client(requests: Requests, sweeps: bool, monkeypatch: pytest.MonkeyPatch) ->
 # The ordinary case
 
 
+@pytest.mark.timing  # A slow reply makes the event loop take over.
 def test_a_free_lock_takes_three_requests_and_no_hand_off(
     client: Client, requests: Requests
 ) -> None:
@@ -145,6 +147,7 @@ def test_a_free_lock_takes_three_requests_and_no_hand_off(
     assert not client.claims()
 
 
+@pytest.mark.timing
 def test_the_query_does_not_cost_another_round_trip(client: Client, requests: Requests) -> None:
     async def wait_for_query(serve: Serve) -> bytes:
         await until(lambda: (QUEUE, NORMAL) in requests.seen)
@@ -188,6 +191,16 @@ def test_a_contended_lock_uses_the_event_loop_until_it_is_found_free(client: Cli
 
     assert hand_offs(partial(use, client.lock())) == 2
     wait_for(lambda: not hand_offs(partial(use, client.lock())), "a lock without a hand-off")
+
+
+def test_locks_use_the_event_loop_for_a_while_after_a_crowd_of_threads(client: Client) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(calling_thread, "THREADS_MAX", 0)
+        patch.setattr(free_locks, "CROWDED_LOCKS", 3)
+        use(client.lock())
+
+    assert hand_offs(partial(use, client.lock())) == 2
+    client.warm()
 
 
 @pytest.mark.parametrize("sweeps", [True])
