@@ -1,4 +1,4 @@
-"""Tests that blocking clients stay linearizable through node failures, signals and forks."""
+"""Tests that blocking clients stay linearizable and atomic through faults, signals and forks."""
 
 import asyncio
 import signal
@@ -17,7 +17,7 @@ from shardkv.settings.tls import TlsFiles
 from tests.support import certs, proxied_cluster
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.blocking_load import BlockingLoad, check
-from tests.support.blocking_worker import PREFIX
+from tests.support.blocking_worker import ATOMIC_METHODS, PREFIX
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxy import Links
 
@@ -152,6 +152,9 @@ def assert_coverage(load: BlockingLoad) -> None:
         if call.outcome == "ok" and not call.used_loop
     }
     assert len(shapes) == 9, f"some kinds of call never stayed on their thread: only {shapes}"
+    paths = {(call.method, call.used_loop) for call in everything if call.outcome == "ok"}
+    for method in ATOMIC_METHODS:
+        assert {(method, False), (method, True)} <= paths, f"{method} always took the same path"
     assert {"mismatch", "interrupted"} <= {call.outcome for call in everything}
     assert len({call.client // 100 for call in load.calls["forks"]}) > 2, "too few children"
 

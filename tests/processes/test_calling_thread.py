@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv import KEEP, ShardKVError, Store, Unauthenticated
+from shardkv import KEEP, Add, Put, ShardKVError, Store, Unauthenticated, Version
 from shardkv.protocol.files import HEAD
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
@@ -37,7 +37,16 @@ WITH_TTL: list[Call] = [
     lambda kv, key: kv.add(key, 2, ttl=KEEP),
     lambda kv, key: kv.put(key, "s", ttl=60, session=(s := kv.session())) and s.mark(0) > (0, 0),
 ]
+TRANSACTIONS: list[Call] = [
+    lambda kv, key: kv.txn([Version(key)], [Put(key, "1"), Add(key, 2)]).numbers,
+    lambda kv, key: kv.txn([Version(key)], session=(s := kv.session())) and s.mark(0) > (0, 0),
+    lambda kv, key: kv.batch([Put(key, "s")], session=(s := kv.session())) and s.mark(0) > (0, 0),
+    lambda kv, key: kv.transact(lambda t: t.put(key, t[key], ttl=60)),
+]
 OTHERS: list[Call] = [
+    lambda kv, key: kv.txn([Version("forbidden")], [Put(key, "v")]),
+    lambda kv, key: kv.batch([Put(key, "v"), Put("forbidden", "v")]),
+    lambda kv, key: kv.transact(lambda t: t["forbidden"]),
     lambda kv, key: round(kv.remaining(key) or 0, -2),
     lambda kv, key: kv.add(key),
     lambda kv, key: kv.get(key, consistency="spread"),
@@ -95,7 +104,7 @@ def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Pa
         protect(cluster, **env)
         token = add_user(cluster, "web", "--write", "web/", **env)
         with shardkv.connect(cluster.endpoints, tls=client, token=token) as kv:
-            compare(kv, PLAIN + WITH_TTL, OTHERS)
+            compare(kv, PLAIN + WITH_TTL + TRANSACTIONS, OTHERS)
 
             as_ops(cluster, "user", "remove", "web", **env)
             with pytest.raises(Unauthenticated):
@@ -110,4 +119,4 @@ def test_with_a_node_of_an_earlier_release(tmp_path: Path, release: str) -> None
     settings = {"PYTHONPATH": version_of(release, tmp_path / "old")[-1]}
     one_node = running(tmp_path / "c", nodes=1, replicas=1, shards=1, settings=settings)
     with one_node as cluster, shardkv.connect(cluster.endpoints) as kv:
-        compare(kv, PLAIN if release == FIRST else PLAIN + WITH_TTL[:3], [])
+        compare(kv, PLAIN if release == FIRST else PLAIN + WITH_TTL[:3] + TRANSACTIONS, [])

@@ -301,7 +301,12 @@ def others():
 
 threading.Thread(target=others, daemon=True).start()
 with shardkv.connect(sys.argv[1]) as kv, kv.watch("green/") as changes:
-    threads = [threading.Thread(target=kv.add, args=(sys.argv[2], 1)) for _ in range(50)]
+    key = sys.argv[2]
+    increments = [lambda: kv.add(key, 1)] * 3 + [
+        lambda: kv.txn([], [shardkv.Add(key)]),
+        lambda: kv.transact(lambda t: t.put(key, str(int(t[key] or 0) + 1))),
+    ]
+    threads = [threading.Thread(target=increment) for increment in increments * 10]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -5,8 +5,10 @@ import json
 import signal
 import subprocess
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from graphlib import TopologicalSorter
+from itertools import pairwise
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -98,6 +100,7 @@ def check(calls: Sequence[Call], kv: Store) -> None:
     by_key: defaultdict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_key[call.key].append(call)
+    lists: dict[str, list[str]] = {}
     for key, history in by_key.items():
         began = monotonic()
         final, version = kv.get_row(key)
@@ -108,11 +111,25 @@ def check(calls: Sequence[Call], kv: Store) -> None:
         if "/list/" in key:
             check_list([_operation(call) for call in history], final)
             _check_append_versions(history, value or "")
+            lists[key] = (value or "").split()
             continue
         check_register(_register_operations(history))
         for call in history:
             if call.kind == "put" and call.value == value:
                 assert (kv.remaining(key) is not None) == call.has_ttl, f"wrong TTL after {call}"
+    _check_transactions(calls, lists)
+
+
+def _check_transactions(calls: Sequence[Call], lists: Mapping[str, list[str]]) -> None:
+    """Check that each transaction is in both of its lists or in neither, in one serial order."""
+    counts = Counter(f"{element} " for elements in lists.values() for element in elements)
+    for call in calls:
+        assert not call.method or counts[call.value] in (0, 2), f"partly applied: {call}"
+    order: TopologicalSorter[str] = TopologicalSorter()
+    for elements in lists.values():
+        for earlier, later in pairwise(elements):
+            order.add(later, earlier)
+    order.prepare()  # Raises an error if there is a cycle.
 
 
 def _operation(call: Call) -> Operation:
@@ -133,6 +150,7 @@ def _check_append_versions(history: Sequence[Call], final: str) -> None:
     """Check that versions rise with the position in the list, so no call got another's reply."""
     position = {f"{element} ": at for at, element in enumerate(final.split())}
     appends = [call for call in history if call.kind == "append" and call.outcome == "ok"]
+    appends = [call for call in appends if call.method != "transact"]
     versions = [call.version for call in sorted(appends, key=lambda call: position[call.value])]
     assert versions == sorted(set(versions)), f"versions out of order in {history[0].key}"
 

@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 from time import monotonic, sleep
@@ -31,6 +31,7 @@ REGISTERS = 24
 TTL_SECONDS = 3600
 """Long enough that no key expires during a test."""
 CALLS_PER_CHILD = 150
+ATOMIC_METHODS = ("txn", "batch", "transact")
 
 
 class Call(NamedTuple):
@@ -47,6 +48,7 @@ class Call(NamedTuple):
     outcome: str  # "ok", "mismatch", "failed", "unknown" or "interrupted"
     version: int  # written, read, or found by a mismatch
     used_loop: bool  # whether any work was handed to the event loop's thread
+    method: str = ""  # "txn", "batch" or "transact" for each of two appends that are atomic
 
 
 class Interrupt(BaseException):
@@ -92,7 +94,8 @@ class Caller:
         interrupted_at: Where a handler raised an exception that has not arrived here yet.
     """
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Worker, methods: Sequence[str] = ATOMIC_METHODS) -> None:
+        self._methods = methods
         self._worker, self._client = worker, worker.new_client()
         self._rng = Random(self._client)
         self._values = (f"{self._client}.{number} " for number in itertools.count())
@@ -113,6 +116,13 @@ class Caller:
     def step(self) -> None:
         rng = self._rng
         ttl = TTL_SECONDS if rng.random() < 0.25 else None
+        if rng.random() < 0.15:
+            key, other = (
+                f"{PREFIX}list/{int(monotonic())}/{n}" for n in rng.sample(range(2, 10), 2)
+            )
+            method = rng.choice(self._methods)
+            self._call("append", key, next(self._values), ttl=ttl, method=method, other=other)
+            return
         if rng.random() < 0.5:
             # All workers move on to new lists together, which keeps the lists short.
             key = f"{PREFIX}list/{int(monotonic())}/{rng.randrange(4)}"
@@ -136,16 +146,24 @@ class Caller:
         *,
         ttl: int | None = None,
         if_version: int | None = None,
+        method: str = "",
+        other: str = "",
     ) -> int | None:
-        """Make and record one call. Return the key's version if the call succeeded."""
-        kv = self._worker.kv
+        """Make and record one call. Return the key's version if the call succeeded.
+
+        With a `method`, append to `key` and `other` atomically, and record a call for each.
+        """
+        kv, other_version = self._worker.kv, 0
         self.calls += 1
         timeout = self._rng.choice(self._timeouts)
         hand_offs, outcome, version, began = _hand_offs.count, "ok", 0, monotonic()
         try:
             try:
                 self.is_interruptible = True
-                if kind == "get":
+                if method:
+                    appends = [shardkv.Append(each, value, ttl=ttl) for each in (key, other)]
+                    version, other_version = _append_atomically(kv, method, appends, timeout)
+                elif kind == "get":
                     found, version = kv.get_row(key, timeout=timeout)
                     value = None if found is None else found.decode()
                 elif kind == "delete":
@@ -167,11 +185,30 @@ class Caller:
             self.interrupted_at = ""
         call = Call(
             self._client, kind, key, value, if_version, ttl is not None, began, monotonic(),
-            outcome, version, _hand_offs.count > hand_offs,
+            outcome, version, _hand_offs.count > hand_offs, method,
         )  # fmt: skip
         assert not self.interrupted_at, f"a handler's exception was lost at {self.interrupted_at}"
         self._worker.record(call)
+        if method:
+            self._worker.record(call._replace(key=other, version=other_version))
         return version if outcome == "ok" else None
+
+
+def _append_atomically(
+    kv: shardkv.Store, method: str, appends: list[shardkv.Append], timeout: float
+) -> Sequence[int]:
+    """Return the new versions, or zeros for `transact`, which does not report them."""
+    if method == "txn":
+        return kv.txn([], appends, timeout=timeout).versions
+    if method == "batch":
+        return kv.batch(appends, timeout=timeout)
+
+    def extend(transaction: Any) -> None:
+        for key, value, _, ttl in appends:
+            transaction.put(key, transaction.get(key, b"") + value.encode(), ttl=ttl)
+
+    kv.transact(extend, timeout=timeout)
+    return [0] * len(appends)
 
 
 def single(worker: Worker) -> None:
@@ -194,7 +231,8 @@ def signals(worker: Worker) -> None:
 
     Only certain calls are disturbed, so that their share does not depend on the machine's speed.
     """
-    caller, nested, rng = Caller(worker), Caller(worker), Random(os.getpid())
+    # A nested `transact` could wait for keys on which the interrupted one has its turn.
+    caller, nested, rng = Caller(worker), Caller(worker, ("txn", "batch")), Random(os.getpid())
     is_handling, nested_in = False, 0
 
     def handle(_: int, frame: Any) -> None:
