@@ -212,12 +212,17 @@ def decode_message(fields: Any) -> AnyMessage:
     if decoder is None:
         raise BadMessage(f"message of unknown kind {kind!r:.20}")
     source, target, term = fields[2:5]
-    for number in (source, target, term):  # `_parse_number`, inlined for speed
+    if (
+        type(source) is type(target) is type(term) is int
+        and 0 < source < NUMBER_MAX
+        and 0 < target < NUMBER_MAX
+        and 0 <= term < NUMBER_MAX
+    ):
+        return decoder(source, target, term, fields[5:])
+    for number in (source, target, term):  # slow path: report which field is invalid
         if type(number) is not int or not 0 <= number < NUMBER_MAX:
             raise BadMessage(f"replica id or term out of range: {number!r:.20}")
-    if source == 0 or target == 0:
-        raise BadMessage("nobody is no replica")
-    return decoder(source, target, Term(term), fields[5:])
+    raise BadMessage("nobody is no replica")
 
 
 def _decode_request_vote(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> RequestVote:
@@ -236,7 +241,7 @@ def _decode_vote_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) ->
 def _decode_append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AppendEntries:
     index, prev_term, commit, flat = _parse_array(rest, 4, "append")
     if _are_numbers(index, prev_term, commit) and (index or not prev_term):
-        prev, commit_index = EntryId(index, prev_term), commit
+        prev, commit_index = tuple.__new__(EntryId, (index, prev_term)), commit
     else:  # slow path: report which field is invalid
         prev = _parse_entry_id(index, prev_term)
         commit_index = Index(_parse_number(commit, "commit"))
@@ -256,10 +261,10 @@ def _decode_append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields
         entry_kind = _KINDS[kind]
         if entry_kind is EntryKind.MEMBERSHIP:
             decode_membership(data)  # validate now, so that no log stores a corrupt membership
-        entries.append(Entry(last_index, last_term, entry_kind, data))
+        entries.append(tuple.__new__(Entry, (last_index, last_term, entry_kind, data)))
     if last_term > term or last_index >= NUMBER_MAX:
         raise BadMessage("entries reach past their leader")
-    return AppendEntries(s, t, term, prev, tuple(entries), commit_index)
+    return tuple.__new__(AppendEntries, (s, t, term, prev, tuple(entries), commit_index))
 
 
 def _decode_append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AppendReply:
@@ -270,7 +275,8 @@ def _decode_append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) 
         and 0 <= index < NUMBER_MAX
         and (index or not hint_term)
     ):
-        return AppendReply(s, t, term, match_, rejected, EntryId(Index(index), hint_term))
+        hint = tuple.__new__(EntryId, (index, hint_term))
+        return tuple.__new__(AppendReply, (s, t, term, match_, rejected, hint))
     return AppendReply(  # slow path: report which field is invalid
         s,
         t,

@@ -170,7 +170,7 @@ class Log:
             return found
         begin = lo - self._cache_first
         end = hi - self._cache_first
-        if self._cache_bytes <= bytes_max:
+        if end - begin == 1 or self._cache_bytes <= bytes_max:
             return tuple(self._cache[begin:end])
         size = 0
         for position in range(begin, end):

@@ -76,9 +76,9 @@ class VoterConfig(NamedTuple):
         """Return the highest number acknowledged by a majority of each set, or 0 without voters."""
         if not self.voters:
             return 0
-        agreed = committed_index([acked(voter) for voter in self.voters])
+        agreed = committed_index(map(acked, self.voters))
         if self.outgoing:
-            agreed = min(agreed, committed_index([acked(voter) for voter in self.outgoing]))
+            agreed = min(agreed, committed_index(map(acked, self.outgoing)))
         return agreed
 
     def tally(self, votes: Mapping[ReplicaId, bool]) -> VoteResult:

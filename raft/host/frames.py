@@ -73,7 +73,7 @@ class FrameCodec:
     def pack(self, envelopes: list[Envelope]) -> bytes:
         self.frames_packed += 1
         self.envelopes_packed += len(envelopes)
-        items = [_encode_envelope(envelope) for envelope in envelopes]
+        items = list(map(_encode_envelope, envelopes))
         packed: bytes = self._packer.pack(
             (FORMAT, self._cluster, self._node, self._address, self.has_disk_space(), items)
         )
@@ -104,7 +104,7 @@ class FrameCodec:
             and type(items) is list
         ):
             raise BadMessage("frame with a malformed sender")
-        envelopes = [_decode_envelope(item) for item in items]
+        envelopes = list(map(_decode_envelope, items))
         return tuple.__new__(Frame, (node, address, envelopes, has_disk_space))
 
 

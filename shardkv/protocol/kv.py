@@ -66,7 +66,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octets, text
-from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
+from shardkv.protocol.transaction_codec import LARGE_FORMAT
 from shardkv.protocol.ttl_codec import FORMAT as TTL_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
 from shardkv.types import Answer, Code, KeyVersion, Row
@@ -385,14 +385,14 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
     if isinstance(command, OpenSession):
         return Proposal(row, command)
     if isinstance(command, _TRANSACTION_COMMANDS):
-        if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
+        needed = oldest_format(command) if isinstance(command, (Commit, Prepare, RenewTtls)) else 0
+        if method == KV_2 and not (isinstance(command, Commit) and needed == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
-        needed = oldest_format(command) if isinstance(command, Commit | Prepare | RenewTtls) else 0
         if needed >= LARGE_FORMAT and method != KV_6:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
         if needed > TTL_FORMAT and method == KV_3:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")
-        return Proposal(row, command)
+        return _new(Proposal, (row, command))
     raise BadFrame(f"{type(command).__name__} is not a transaction command")
 
 

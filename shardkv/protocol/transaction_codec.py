@@ -25,6 +25,7 @@ from shardkv.limits import (
     SLOTS,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
+    TTL_SECONDS_MAX,
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.commands import (
@@ -63,6 +64,7 @@ LARGE_FORMAT: Final = 6
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5
+_TTL_MS_MAX: Final = int(TTL_SECONDS_MAX * 1000)
 _OP_PUT: Final = Op.PUT  # an enum lookup takes 60 ns
 _PUT: Final = int(Op.PUT)
 _CHECK_VERSION: Final = CheckKind.VERSION
@@ -116,7 +118,7 @@ def decode_raise(fields: list[Any]) -> RaiseFeatureLevel:
 def _decode_commit(fields: list[Any]) -> Commit:
     home, session, seq, floor, rows, participants, digest = command_fields(fields, "Commit", 7)
     # This is the fast path. The code below handles the other cases and all errors.
-    plain = decode_simple_parts(rows)
+    plain = decode_simple_parts(rows, allows_ttl=fields[0] == TWO_PHASE_FORMAT)
     if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
         if fields[0] == FORMAT and participants == [] and digest is None:
@@ -124,6 +126,10 @@ def _decode_commit(fields: list[Any]) -> Commit:
         if fields[0] == TWO_PHASE_FORMAT and participants and digest is None:
             others = _decode_participants(participants, [part.shard for part in plain])
             return _new(Commit, (home, session, seq, floor, plain, others, None))
+        if fields[0] == TWO_PHASE_FORMAT and participants == [] and digest is None:
+            command = _new(Commit, (home, session, seq, floor, plain, (), None))
+            if commit_format(command) == TWO_PHASE_FORMAT:
+                return command
     if type(rows) is not list:
         raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
     if len(rows) > TRANSACTION_OPERATIONS_MAX:
@@ -166,11 +172,13 @@ def has_valid_sequence(session: Any, seq: Any, floor: Any) -> bool:
     )
 
 
-def decode_simple_parts(rows: Any) -> tuple[Participant, ...] | None:
+def decode_simple_parts(rows: Any, allows_ttl: bool = False) -> tuple[Participant, ...] | None:
     """Decode the parts of a simple transaction, or return None if it is not simple or not valid.
 
-    A simple transaction has only version checks and unconditional puts without a TTL, and lists its
-    shards in descending order.
+    A simple transaction has only version checks and puts, and lists its shards in descending order.
+
+    Args:
+        allows_ttl: Whether a put may have a TTL of at least a second.
     """
     if type(rows) is not list:
         return None
@@ -204,14 +212,22 @@ def decode_simple_parts(rows: Any) -> tuple[Participant, ...] | None:
             if type(write) is not list or len(write) != 5:
                 return None
             op, key, value, if_version, ttl = write
-            if type(op) is not int or op != _PUT or not (if_version is ttl is None):
+            if type(op) is not int or op != _PUT:
+                return None
+            if if_version is not None and not (
+                type(if_version) is int and 0 <= if_version <= INTEGER_MAX
+            ):
+                return None
+            if ttl is not None and not (
+                allows_ttl and type(ttl) is int and WHOLE_SECOND_MS <= ttl <= _TTL_MS_MAX
+            ):
                 return None
             if type(key) is not bytes or type(value) is not bytes:
                 return None
             if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 return None
             length -= len(key) + len(value)
-            puts.append(_new(BatchWrite, (_OP_PUT, key, value, None, None)))
+            puts.append(_new(BatchWrite, (_OP_PUT, key, value, if_version, ttl)))
         parts.append(_new(Participant, (shard, tuple(compared), tuple(puts))))
     return tuple(parts) if parts and left >= 0 and length >= 0 else None
 

@@ -60,6 +60,8 @@ T = TypeVar("T")
 
 Write: TypeAlias = BatchWrite | Addition
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
+_VERSION: Final = CheckKind.VERSION
+_new: Final = tuple.__new__  # Twice as fast as a NamedTuple's constructor.
 _DETAILS_PER_ADDITION: Final = 3
 """Number of details per `Addition` in a response. Any other write has one."""
 
@@ -94,8 +96,8 @@ def split_by_shard(
     shares: list[ShardPart] = []
     for shard in sorted(by_shard, reverse=True) if len(by_shard) > 1 else by_shard:
         checked, check_indexes, written, write_indexes = by_shard[shard]
-        part = Participant(shard, tuple(checked), tuple(written))
-        shares.append(ShardPart(part, tuple(check_indexes), tuple(write_indexes)))
+        part = _new(Participant, (shard, tuple(checked), tuple(written)))
+        shares.append(_new(ShardPart, (part, tuple(check_indexes), tuple(write_indexes))))
     return tuple(shares)
 
 
@@ -204,7 +206,7 @@ class TransactionPending(Pending):
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
-        return encode(Commit(self.shard, *numbers, parts, idempotency_key=self.idempotency_key))
+        return encode(_new(Commit, (self.shard, *numbers, parts, (), self.idempotency_key)))
 
 
 def transaction_method(writes: Sequence[Write]) -> str:
@@ -449,7 +451,7 @@ def to_wire_check(at: int, check: TxnCheck) -> Check:
     match check:
         case Version():
             key, expected = fields
-            return Check(CheckKind.VERSION, to_bytes(key, "key"), check_version(expected))
+            return _new(Check, (_VERSION, to_bytes(key, "key"), check_version(expected)))
         case Value():
             key, value = fields
             return Check(CheckKind.VALUE, to_bytes(key, "key"), to_bytes(value, "value"))

@@ -191,7 +191,10 @@ class ProposalFilter:
                 return True
 
     def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
-        return not [each for each in keyed if self._routing(each.key) != shard]
+        for each in keyed:  # noqa: SIM110 - `all` would cost a generator step for each key
+            if self._routing(each.key) != shard:
+                return False
+        return True
 
 
 def _format_of(command: ClientRequest) -> int:

@@ -165,7 +165,7 @@ class StoreService:
         for operation in frame.operations:
             if type(operation) is Proposal:
                 write_bytes += len(operation.data)
-        if write_bytes and method in LEVELS:
+        if write_bytes and method in LEVELS and server.machine.level < LEVELS[method]:
             await self._require_feature_level(server, frame, method)
 
         queue = self.write_queue if write_bytes else self.read_queue

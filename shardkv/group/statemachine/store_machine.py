@@ -308,6 +308,8 @@ class StoreMachine(OwnedShards):
     def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:
         """Dispatch a command that is addressed to one shard."""
         match command:
+            case Commit():
+                return two_phase_commit.commit(self, held, command, rows)
             case Batch():
                 return self._apply_batch(held, command, rows)
             case DeleteRange():
@@ -316,8 +318,6 @@ class StoreMachine(OwnedShards):
                 return self._hinted_write(held, command, rows)
             case TrackKeys():
                 return self._track_keys(held, command, rows)
-            case Commit():
-                return two_phase_commit.commit(self, held, command, rows)
             case Prepare():
                 return two_phase_commit.prepare(self, held, command, rows)
             case Finish():

@@ -77,6 +77,10 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
         for shard, _, writes in parts:
             versions += _put_all(machine.shards[shard], cast(Puts, writes), rows)
         return Answer(_OK, tuple(versions))
+    if len(parts) == 1 and len(parts[0].writes) == 1:
+        held, write = machine.shards[parts[0].shard], parts[0].writes[0]
+        if held.changes is None and write.ttl_ms != KEEP_TTL_MS:
+            return _write_alone(machine, held, write, rows)
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
     overlays = [Overlay(rows) for _ in parts]
@@ -100,6 +104,18 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
     for held, overlay in zip(shards, overlays, strict=True):
         execution.apply_buffered_writes(overlay, machine.track_changes(held, rows))
     return Answer(Code.OK, tuple(details))
+
+
+def _write_alone(
+    machine: OwnedShards, held: HeldShard, write: BatchWrite | Addition, rows: Rows
+) -> Answer:
+    """Execute a transaction's only write. A rejected write changes nothing that needs undoing."""
+    answer = try_write(machine, held, write, rows)
+    if answer.code is not _OK:
+        return Answer(answer.code, (*answer.details, 0))
+    if write.ttl_ms is not None:
+        held.ttls.set_ttl(rows, write.key, answer.details[0], write.ttl_ms)
+    return answer
 
 
 def transact_idempotent(

@@ -61,7 +61,7 @@ def apply_times(
         return Answer(Code.BAD_COMMAND)
     if isinstance(command, Finish):
         level_needed = TTL_AT_FINISH_LEVEL
-    elif isinstance(command, Commit | Prepare | RenewTtls):
+    elif isinstance(command, (Commit, Prepare, RenewTtls)):
         level_needed = oldest_format(command)
     else:
         return Answer(Code.BAD_COMMAND)

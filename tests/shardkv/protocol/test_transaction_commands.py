@@ -16,6 +16,7 @@ from shardkv.errors import (
     TransactionCount,
     TransactionTooLong,
 )
+from shardkv.limits import TTL_SECONDS_MAX
 from shardkv.protocol import transaction_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame
@@ -27,6 +28,7 @@ WITHIN: list[Any] = [2, 31, 9, 1, 4, 2, [PART, [3, [], [WRITE]]], [], None]
 PREPARE: list[Any] = [3, 30, 3, 1, 4, 2, [9, 7, 5, 1], [CHECK], [WRITE]]
 COMMIT: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [3, 12], None]
 NAMED: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [], [b"t" * 16]]
+CLAIM: list[Any] = [3, 31, 9, 1, 4, 2, [[9, [], [[1, b"k", b"v", 0, 1000]]]], [], None]
 PIECE: list[Any] = [6, *PREPARE[1:]]
 LARGE: list[Any] = [6, 31, 9, 7, 5, 1, [], [3, 9], None]
 FINISH: list[Any] = [3, 32, 3, [9, 7, 5], True]
@@ -137,7 +139,9 @@ def spoiled(value: Any, rng: Random) -> Any:
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
-    "fields", [WITHIN, PREPARE, COMMIT, NAMED], ids=["within", "prepare", "commit", "named"]
+    "fields",
+    [WITHIN, PREPARE, COMMIT, NAMED, CLAIM],
+    ids=["within", "prepare", "commit", "named", "claim"],
 )
 def test_fast_decode_path_matches_slow_path(
     fields: list[Any], monkeypatch: pytest.MonkeyPatch
@@ -152,11 +156,30 @@ def test_fast_decode_path_matches_slow_path(
             continue
     short = [said(data) for data in samples]
 
-    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows: None)
+    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows, allows_ttl: None)
     monkeypatch.setattr(two_phase_codec, "decode_simple_parts", lambda rows: None)
 
     assert short == [said(data) for data in samples]
     assert len(set(map(repr, short))) > 20
+
+
+@pytest.mark.patches
+def test_fast_decode_path_matches_slow_path_at_the_limits_of_a_put(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    longest = int(TTL_SECONDS_MAX * 1000)
+    samples = [
+        msgpack.packb([version, *CLAIM[1:6], [[9, [], [[*WRITE[:3], guard, ttl]]]], others, None])
+        for version in (2, 3, 4)
+        for others in ([], [3], None)
+        for guard in (None, -1, 0, True, 2**63 - 1, 2**63)
+        for ttl in (None, 0, 999, 1000, 1000.0, longest, longest + 1)
+    ]
+    fast = [said(data) for data in samples]
+
+    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows, allows_ttl: None)
+
+    assert fast == [said(data) for data in samples]
 
 
 @pytest.mark.parametrize("fields", [PIECE, LARGE])
