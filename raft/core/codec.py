@@ -218,7 +218,7 @@ def decode_message(fields: Any) -> AnyMessage:
         and 0 < target < NUMBER_MAX
         and 0 <= term < NUMBER_MAX
     ):
-        return decoder(source, target, term, fields[5:])
+        return decoder(fields[2], fields[3], fields[4], fields[5:])
     for number in (source, target, term):  # slow path: report which field is invalid
         if type(number) is not int or not 0 <= number < NUMBER_MAX:
             raise BadMessage(f"replica id or term out of range: {number!r:.20}")
