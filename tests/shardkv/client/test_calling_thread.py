@@ -524,7 +524,7 @@ def test_a_call_uses_the_engine_while_too_many_threads_are_in_a_call(
 
 def test_the_engine_and_the_calling_thread_take_turns_with_one_session(world: World) -> None:
     for _ in range(3):
-        world.kv.batch([Put("a", "1")])
+        world.on_loop(lambda: world.kv._wrapped.batch([Put("a", "1")]))
         world.kv.put("a", "2")
     assert len(world.commands(OpenSession)) == 1
 

@@ -147,6 +147,16 @@ def test_a_commit_applies_any_two_writes_or_neither(shard_count):
         shards.group.restart()
 
 
+def test_a_commit_applies_any_single_write_or_changes_nothing():
+    for write in WRITES:
+        shards, part = Shards(), Participant(S0, (), (write,))
+
+        answer = shards.commit(part)
+
+        assert (answer, [shards.state()]) == expected([part]), write
+        shards.group.restart()
+
+
 def test_a_prepared_part_applies_any_two_writes_or_neither():
     for writes in product(WRITES, repeat=2):
         shards = Shards()
