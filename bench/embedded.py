@@ -40,8 +40,10 @@ BUSY_SECONDS: Final = 60
 BULK_KEYS: Final = 1000
 LISTED_KEYS: Final = 10
 """The keys are decimal numbers, so this many share a prefix without the last digit."""
-CALLS: Final = {"get": 2000, "put": 200, "put_many": 2, "list": 50}
+CALLS: Final = {"get": 2000, "put": 200, "put_many": 2, "list": 500}
 """The number of calls per round and store."""
+LIST_WARM_UP_SECONDS: Final = 4.0
+"""Long enough for shardkv to build its key index."""
 
 
 class Subject(NamedTuple):
@@ -133,13 +135,16 @@ def measure(
 
 
 def check(operation: str, results: Mapping[str, list[Any]]) -> None:
-    """Exit unless the stores have returned the same values, or the expected number of rows."""
-    if operation == "get" and any(found != results[OURS] for found in results.values()):
+    """Exit unless the stores have returned the same values, and complete listings."""
+    if operation == "list":
+        if any(len(rows) != LISTED_KEYS for found in results.values() for rows in found):
+            raise SystemExit(f"bench: a listing did not return {LISTED_KEYS} keys")
+        results = {
+            name: [row.value if name == OURS else row[1] for rows in found for row in rows]
+            for name, found in results.items()
+        }
+    if operation in ("get", "list") and any(found != results[OURS] for found in results.values()):
         raise SystemExit("bench: the stores returned different values")
-    if operation == "list" and {len(rows) for found in results.values() for rows in found} != {
-        LISTED_KEYS
-    }:
-        raise SystemExit(f"bench: a listing did not return {LISTED_KEYS} keys")
 
 
 def run(subjects: Mapping[str, Subject], options: argparse.Namespace) -> list[dict[str, Any]]:
@@ -154,6 +159,11 @@ def run(subjects: Mapping[str, Subject], options: argparse.Namespace) -> list[di
     rows = []
     for operation, count in CALLS.items():
         functions = {name: f for name in subjects if (f := getattr(subjects[name], operation))}
+        if operation == "list":
+            until = time.monotonic() + LIST_WARM_UP_SECONDS * options.scale
+            while time.monotonic() < until:
+                for function in functions.values():
+                    function(*arguments_of(operation, keys, rng))
         rounds: dict[str, list[dict[str, float]]] = {name: [] for name in functions}
         for _ in range(1 + options.rounds):  # The first round warms up, and is not reported.
             size = max(1, round(count * options.scale))

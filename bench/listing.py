@@ -5,6 +5,7 @@
 Each store has three nodes with fsync enabled, and the stores take turns within each round. One
 blocking client lists keys with their 100-byte values. Last, it deletes the large prefix while
 another client keeps writing, adds 10 keys to that prefix, and lists them.
+`bench.single_client` measures ordinary small listings.
 """
 
 import argparse
@@ -18,7 +19,7 @@ from bench.measuring import median, quantile, save
 from bench.scans import Store
 
 FEW: Final = 10
-SMALL, LARGE, AFTER_DELETES, DISTURBED = "small", "large", "after deletes", "disturbed"
+LARGE, AFTER_DELETES, DISTURBED = "large", "after deletes", "disturbed"
 
 Round = dict[str, float]
 
@@ -53,12 +54,10 @@ def measure(stores: Mapping[str, Store], options: argparse.Namespace) -> dict[st
 
     keys, seconds, names = options.keys, options.seconds, list(stores)
     for store in stores.values():
-        store.client.call("load", "few/", FEW)
         store.client.call("load", "large/", keys)
     for store in stores.values():  # This warms up the caches, and lets the nodes finish loading.
         store.client.call("listings", "large/", keys, 4 * seconds)
     add_rounds(LARGE, partial(cost, prefix="large/", keys=keys, seconds=seconds), names)
-    add_rounds(SMALL, partial(cost, prefix="few/", keys=FEW, seconds=seconds), names)
     add_rounds(DISTURBED, partial(disturbance, keys=keys, seconds=3 * seconds), names)
     for name, store in stores.items():  # No store may get more idle time to recover than another.
         with store.other.probing():

@@ -1,15 +1,11 @@
-"""Measure the latency of uncontended locks and of lock handoff between clients.
+"""Measure the latency of lock handoff between clients.
 
     python -m bench.locks [--rounds 3] [--seconds 2] [--clients 2 4]
 
 The shardkv cluster has three nodes and two groups, with fsync enabled. Rounds alternate with a
-three-node etcd cluster, addressed at its leader. First, one client repeatedly acquires and releases
-a lock; plain puts serve as a baseline. Then several clients with separate connections compete for
-one lock. The handoff latency runs from the call to `release` until the next holder's `acquire`
-returns.
-
-An etcd lock requires a session, which is backed by a lease. The benchmark measures both a reused
-session and a new session per lock, as `etcdctl lock` creates. A shardkv lock needs no session.
+three-node etcd cluster, addressed at its leader. Several clients with separate connections compete
+for one lock. The handoff latency runs from the call to `release` until the next holder's `acquire`
+returns. `bench.single_client` measures a free lock.
 """
 
 import argparse
@@ -28,10 +24,7 @@ from bench.stores import OURS
 from shardkv import aio
 from shardkv.cli.bench import Workload
 
-FREE: Final = "lock and release"
-PUT: Final = "a put, to compare"
 PASSED_ON: Final = "holder to holder, {} clients"
-SESSION_EACH: Final = "etcd, a session each"
 HELD_SECONDS: Final = 0.05
 """How long each client holds the contended lock, so that the others are waiting on release."""
 
@@ -43,22 +36,6 @@ def _round(took: Sequence[float]) -> Round:
     """Summarize latencies in seconds as a count, and p50 and p99 in milliseconds."""
     p50, p99 = quantile(took, 0.5) * 1e3, quantile(took, 0.99) * 1e3
     return {"times": len(took), "p50_ms": p50, "p99_ms": p99}
-
-
-async def again(running: Running, seconds: float, *, locks: bool) -> Round:
-    """Measure uncontended lock and release cycles on one client, or puts if `locks` is false."""
-    took: list[float] = []
-    async with aio.connect(running.endpoints) as kv:
-        await kv.put("a put", "x")
-        until = time.perf_counter() + seconds
-        while (begun := time.perf_counter()) < until:
-            if locks:
-                async with kv.lock("alone"):
-                    pass
-            else:
-                await kv.put("a put", "x")
-            took.append(time.perf_counter() - begun)
-    return _round(took)
 
 
 async def passed_on(running: Running, clients: int, seconds: float) -> Round:
@@ -84,9 +61,9 @@ async def passed_on(running: Running, clients: int, seconds: float) -> Round:
     return _round(took)
 
 
-async def theirs(peer: etcd.GoClient, what: str, clients: int, seconds: float) -> Round:
+async def theirs(peer: etcd.GoClient, clients: int, seconds: float) -> Round:
     load = Workload(clients=clients, seconds=seconds)
-    found = (await asyncio.to_thread(peer.asked(what).measure, load)).figures
+    found = (await asyncio.to_thread(peer.asked("passing").measure, load)).figures
     return {"times": found.operations, "p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
 
 
@@ -94,16 +71,11 @@ def asks(
     running: Running, peer: etcd.GoClient | None, clients: Sequence[int], seconds: float
 ) -> Iterator[tuple[str, str, Ask]]:
     """Yield the label, the store name and the function of each measurement."""
-    yield PUT, OURS, partial(again, running, seconds, locks=False)
-    yield FREE, OURS, partial(again, running, seconds, locks=True)
-    if peer is not None:
-        yield FREE, etcd.NAME, partial(theirs, peer, "locks", 1, seconds)
-        yield FREE, SESSION_EACH, partial(theirs, peer, "sessions", 1, seconds)
     for several in clients:
         what = PASSED_ON.format(several)
         yield what, OURS, partial(passed_on, running, several, seconds)
         if peer is not None:
-            yield what, etcd.NAME, partial(theirs, peer, "passing", several, seconds)
+            yield what, etcd.NAME, partial(theirs, peer, several, seconds)
 
 
 async def run(

@@ -20,6 +20,7 @@ from bench.pages import (
     overload,
     overload_plot,
     shared,
+    single_client,
     sizing,
 )
 from bench.pages.tables import Found, Section
@@ -66,6 +67,11 @@ To repeat another section, run its command with `.venv/bin/python`, and then
 `golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`,
 and the embedded and shared ones need `make dev`.
 
+`bench.single_client` takes about five minutes, and its compiled columns need `make fast`. To
+compare a change with another checkout, select the rows that it affects:
+
+    python -m bench.single_client --rows list lock --groups 1 --baseline ../other-checkout
+
 `bench.large_data --publish` adds each run to those on this page, and replaces a run with the same
 load if it repeats all of that run's steps. To start over, delete `bench/results/large-data.json`.
 """
@@ -74,6 +80,7 @@ Results: TypeAlias = Mapping[str, Found]
 
 SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "clients": ("bench --publish", headline.clients),
+    "single-client": ("bench.single_client --publish", single_client.single_client),
     "failover": ("bench --publish --rows failover", headline.failover),
     "elections": ("bench.elections", headline.elections),
     "overload": ("bench.overload", overload.overload),

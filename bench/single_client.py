@@ -50,7 +50,7 @@ class Row(NamedTuple):
 
     title: str
     warm_up_seconds: float = 0.0
-    warm_up_calls: int = 100
+    warm_up_calls: int = 200
 
 
 # Listings and locks wait for the nodes to build their key index. Writes of random keys open the

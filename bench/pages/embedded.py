@@ -6,6 +6,7 @@ from bench.embedded import BULK_KEYS, DISKCACHE, LISTED_KEYS, SQLITE, STORES, VA
 from bench.pages.tables import Found, Section, middle, ratio, spread, table
 from bench.stores import OURS
 
+PEERS: Final = (SQLITE, DISKCACHE)
 OPERATIONS: Final = {
     "get": "Get",
     "put": "Put",
@@ -24,16 +25,17 @@ def embedded(found: Found) -> Section:
         "write: SQLite has a `WITHOUT ROWID` table, `journal_mode=WAL` and `synchronous=FULL`, and "
         "diskcache has `sqlite_synchronous=2` and no eviction. Both put many keys in one "
         "transaction. A cell shows the process's CPU time per call, with the p50 and p99 latency, "
-        "in microseconds.\n"
+        "in microseconds. Listings follow a warm-up, in which shardkv builds its key index.\n"
     )
     rows = {(row["operation"], row["store"]): row for row in found["rows"]}
     lines = []
     for operation, title in OPERATIONS.items():
         cells = [_cell(rows.get((operation, store))) for store in STORES]
-        ours, theirs = rows[operation, OURS], rows.get((operation, DISKCACHE))
-        factor = spread(ratio(ours["rounds"], theirs["rounds"], "cpu_us")) if theirs else ""
-        lines.append((title, *cells, factor))
-    yield table(("Operation", *STORES, "CPU time against diskcache"), lines)
+        ours = rows[operation, OURS]["rounds"]
+        for theirs in (rows.get((operation, peer)) for peer in PEERS):
+            cells.append(spread(ratio(ours, theirs["rounds"], "cpu_us")) if theirs else "")
+        lines.append((title, *cells))
+    yield table(("Operation", *STORES, *(f"CPU time against {peer}" for peer in PEERS)), lines)
 
 
 def _cell(row: Found | None) -> str:

@@ -2,10 +2,9 @@
 
 from typing import Final
 
-from bench import locks as lock_bench
 from bench import transactions as transaction_bench
 from bench.measuring import median
-from bench.pages.tables import Found, Section, middle, span, spread, table
+from bench.pages.tables import Found, Section, middle, rate_and_latency, span, spread, table
 from bench.stores import ETCD, OURS
 
 SAME_CLIENTS: Final = "The clients are those of [Transactions](#transactions)."
@@ -29,7 +28,7 @@ def transactions(found: Found) -> Section:
     rows = [row for row in found["rows"] if row["load"] in TRANSACTION_LOADS]
     lines: dict[int, dict[str, str]] = {}
     for row in rows:
-        lines.setdefault(row["clients"], {})[row["load"]] = _rate_and_latency(row)
+        lines.setdefault(row["clients"], {})[row["load"]] = rate_and_latency(row)
     loads = [load for load in TRANSACTION_LOADS if any(row["load"] == load for row in rows)]
     yield table(
         ("In flight", *(TRANSACTION_LOADS[load] for load in loads)),
@@ -44,16 +43,11 @@ def transactions(found: Found) -> Section:
         yield table(
             ("Load", "Transactions/s (p50, p99)", "Transfers per caller"),
             [
-                (row["load"], _rate_and_latency(row),
+                (row["load"], rate_and_latency(row),
                  f"{middle(row, 'least_of_one'):.0f} to {middle(row, 'most_of_one'):.0f}")
                 for row in hot
             ],
         )  # fmt: skip
-
-
-def _rate_and_latency(row: Found) -> str:
-    rate, p50, p99 = (middle(row, name) for name in ("per_second", "p50_ms", "p99_ms"))
-    return f"{rate:,.0f} ({p50:.1f}, {p99:.1f})"
 
 
 def _latencies(row: Found) -> str:
@@ -63,19 +57,17 @@ def _latencies(row: Found) -> str:
 def locks(found: Found) -> Section:
     yield "## Locks\n"
     yield (
-        "The first row is an uncontended lock. A handoff lasts from a release until the next "
-        "client has the lock. An etcd lock needs a session, which is reused or created for each "
-        f"lock. {SAME_CLIENTS} A cell shows the p50 and p99 latency in milliseconds.\n"
+        "Clients compete for one lock; for a free lock, see [above](#one-blocking-client). A "
+        f"handoff lasts from a release until the next client has the lock. {SAME_CLIENTS} A cell "
+        "shows the p50 and p99 latency in milliseconds.\n"
     )
     lines: dict[str, dict[str, str]] = {}
     for row in found["rows"]:
-        if row["what"] != lock_bench.PUT:
-            operation = row["what"].replace("holder to holder", "handoff")
-            lines.setdefault(operation, {})[row["store"]] = _latencies(row)
-    stores = {OURS: OURS, ETCD: ETCD, lock_bench.SESSION_EACH: "etcd, new session"}
+        operation = row["what"].replace("holder to holder", "handoff")
+        lines.setdefault(operation, {})[row["store"]] = _latencies(row)
     yield table(
-        ("Operation", *stores.values()),
-        [(name, *(cells.get(store, "") for store in stores)) for name, cells in lines.items()],
+        ("Operation", OURS, ETCD),
+        [(name, cells[OURS], cells.get(ETCD, "")) for name, cells in lines.items()],
     )
 
 

@@ -19,11 +19,10 @@ DELETE_FIGURES: Final = {
 def listing(found: Found) -> Section:
     keys, rows = found["about"]["options"]["keys"], found["rows"]
     titles = {
-        listing_bench.SMALL: f"{listing_bench.FEW} keys",
         listing_bench.LARGE: f"{keys:,} keys",
         listing_bench.AFTER_DELETES: f"{listing_bench.FEW} keys, after {keys:,} were deleted",
     }
-    stores = list(rows[listing_bench.SMALL])
+    stores = list(rows[listing_bench.LARGE])
 
     def figure(row: str, store: str, name: str) -> str:
         value = median(one[name] for one in rows[row][store])
@@ -33,7 +32,8 @@ def listing(found: Found) -> Section:
     yield (
         "A blocking client lists a prefix with its 100-byte values. A cell shows the median "
         "latency and, in parentheses, the CPU time of the client and all nodes, in milliseconds. "
-        "shardkv searches every shard and returns pages, whereas etcd answers with one response.\n"
+        "shardkv returns a large listing in pages, whereas etcd answers with one response. For "
+        "ordinary small listings, see [above](#one-blocking-client).\n"
     )
     lines = [
         [title, *(f"{figure(row, s, 'p50_ms')} ({figure(row, s, 'cpu_ms')})" for s in stores)]

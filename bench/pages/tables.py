@@ -23,6 +23,12 @@ def middle(row: Mapping[str, Any], name: str) -> float:
     return median(one[name] for one in row["rounds"])
 
 
+def rate_and_latency(row: Mapping[str, Any]) -> str:
+    """Format a row's rate, with its p50 and p99 latency in parentheses."""
+    rate, p50, p99 = (middle(row, name) for name in ("per_second", "p50_ms", "p99_ms"))
+    return f"{rate:,.0f} ({p50:.1f}, {p99:.1f})"
+
+
 def spread(values: Sequence[float]) -> str:
     """Format the median, with the minimum and maximum in brackets."""
     return f"{median(values):.2f} [{min(values):.2f}, {max(values):.2f}]"

@@ -34,8 +34,7 @@ class GoClient:
         """Return a client of the same cluster that generates another kind of load.
 
         Args:
-            what: `transactions`, `locks`, `sessions`, `passing` or `watches`: see
-                `etcd_load/coordination.go`.
+            what: `transactions`, `passing` or `watches`: see `etcd_load/coordination.go`.
             flags: Further flags for `etcd_load`.
         """
         return GoClient(self._program, self._cluster, ["-what", what, *flags])

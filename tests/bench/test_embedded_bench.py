@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,11 +17,14 @@ def test_a_small_run_yields_a_complete_section(tmp_path: Path) -> None:
     *_, table = section(json.loads((tmp_path / "found.json").read_text()))
 
     cells = [line.split("|")[2:-1] for line in table.splitlines()[2:]]
-    assert [sum(cell.strip() != "" for cell in line) for line in cells] == [4, 4, 4, 2]
+    assert [sum(cell.strip() != "" for cell in line) for line in cells] == [5, 5, 5, 3]
 
 
 def test_wrong_results_end_the_benchmark() -> None:
     with pytest.raises(SystemExit, match="different values"):
         embedded.check("get", {"shardkv": [None], "sqlite3": [b"value"]})
+    ours, theirs = SimpleNamespace(value=b"old"), ("key", b"new")
+    with pytest.raises(SystemExit, match="different values"):
+        embedded.check("list", {"shardkv": [[ours] * 10], "sqlite3": [[theirs] * 10]})
     with pytest.raises(SystemExit, match="did not return 10 keys"):
         embedded.check("list", {"shardkv": [[]], "sqlite3": [[b"row"] * 10]})

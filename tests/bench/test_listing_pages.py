@@ -1,6 +1,6 @@
 """Tests for the performance page's sections on listings and prefix deletes."""
 
-from bench.listing import AFTER_DELETES, DISTURBED, LARGE, SMALL
+from bench.listing import AFTER_DELETES, DISTURBED, LARGE
 from bench.pages import listing
 
 ABOUT = {"about": {"options": {"keys": 5000}}, "baseline": {"version": "0.6.0"}}
@@ -11,7 +11,7 @@ def test_a_listing_shows_the_medians_of_each_store() -> None:
         return [{"p50_ms": ms, "cpu_ms": 100 * ms, "p99_ms": 2 * ms} for ms in values]
 
     stores = {"shardkv": rounds(1, 2, 9), "baseline": rounds(30), "etcd": rounds(0.5)}
-    rows = dict.fromkeys((SMALL, LARGE, AFTER_DELETES, DISTURBED), stores)
+    rows = dict.fromkeys((LARGE, AFTER_DELETES, DISTURBED), stores)
 
     text = "\n".join(listing.listing({**ABOUT, "rows": rows}))
 

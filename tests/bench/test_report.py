@@ -46,7 +46,7 @@ def test_published_page_matches_the_result_files() -> None:
 
 def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
     results = dict(report.published())
-    assert "compiled build" not in report.page(results)
+    assert "compiled build, Python" not in report.page(results)
 
     about = {**results["files"]["about"], "compiled": True, "python": "3.99.0", "cores": 64}
     results["files"] = {**results["files"], "about": about}

@@ -40,29 +40,6 @@ func newTransaction(
 	}
 }
 
-// newLocking returns a function that acquires and releases an uncontended lock. If sessionEach is
-// set, each call creates a session, as `etcdctl lock` does, and revokes its lease afterward.
-// Otherwise all calls share one session.
-func newLocking(client *clientv3.Client, sessionEach bool) func() error {
-	session := newSession(client)
-	return func() error {
-		if sessionEach {
-			session = newSession(client)
-		}
-		mutex := concurrency.NewMutex(session, "alone")
-		if err := mutex.Lock(context.Background()); err != nil {
-			return err
-		}
-		if err := mutex.Unlock(context.Background()); err != nil {
-			return err
-		}
-		if sessionEach {
-			return session.Close()
-		}
-		return nil
-	}
-}
-
 func newSession(client *clientv3.Client) *concurrency.Session {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(lockTTL))
 	if err != nil {

@@ -39,7 +39,7 @@ func main() {
 	keys := flag.Int("keys", 10000, "number of keys")
 	size := flag.Int("size", 256, "value size in bytes")
 	fill := flag.Bool("fill", false, "write every key once and exit")
-	what := flag.String("what", "", "alternative workload: transactions, locks, sessions, passing or watches")
+	what := flag.String("what", "", "alternative workload: transactions, passing or watches")
 	rate := flag.Float64("rate", 1000, "puts per second in the watches workload")
 	share := flag.Int("share", 100, "in the watches workload, send one put in `N` to a watched key")
 	flag.Parse()
@@ -101,8 +101,6 @@ func main() {
 			switch {
 			case *what == "transactions":
 				next = newTransaction(client, keyOf, *keys, string(value), chance)
-			case *what == "locks" || *what == "sessions":
-				next = newLocking(client, *what == "sessions")
 			case *what != "":
 				fail(fmt.Errorf("unknown workload %q", *what))
 			default:
