@@ -10,7 +10,7 @@ import argparse
 import asyncio
 import gc
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from statistics import median
@@ -19,6 +19,7 @@ from typing import Final
 
 import shardkv
 from bench.measuring import save
+from raft.ports import LazyWrite
 from shardkv.group.server.key_index import KeyIndex
 from shardkv.sync import Store
 
@@ -35,6 +36,17 @@ class IndexProbe:
     def __init__(self) -> None:
         (self.index,) = [each for each in gc.get_objects() if type(each) is KeyIndex]
         self.loop = self.index._loop
+        self.upkeep_seconds = 0.0
+
+    def time_upkeep(self) -> None:
+        """Add the CPU time of updates to `upkeep_seconds`, until the index is discarded."""
+
+        def on_writes(writes: Sequence[LazyWrite]) -> None:
+            before = time.thread_time()
+            self.index._on_writes(writes)
+            self.upkeep_seconds += time.thread_time() - before
+
+        self.index._rsm.on_writes = on_writes
 
     def release(self) -> float:
         """Release the index, and return the seconds that this took."""
@@ -102,6 +114,8 @@ def insertion_seconds(store: Store, probe: IndexProbe, prefix: bytes, indexed: b
     while indexed and probe.index.hits < hits + 200:
         probe.index.keys(prefix, prefix + b"\xff", False, 10)
         time.sleep(0)
+    if indexed:
+        probe.time_upkeep()
     return timed(lambda: load(store, prefix, INSERTED_KEYS))
 
 
@@ -117,6 +131,7 @@ def measure_insertion(store: Store, probe: IndexProbe, rounds: int) -> dict[str,
         "indexed_ratio": median(ratios),
         "ratio_min": min(ratios),
         "ratio_max": max(ratios),
+        "upkeep_cpu_ms": probe.upkeep_seconds / rounds * 1000,
     }
 
 

@@ -1,7 +1,8 @@
 """Tests that deleted keys stop slowing locks and listings, on LevelDB in an embedded store.
 
 They count the bytes that a scan has to step over. There are too few deletes for the periodic survey
-or for a run of deletes, so only a slow scan can cause the compaction.
+or for a run of deletes, so only a slow scan can cause the compaction. The key index gets no memory,
+because it would replace the scans.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ import pytest
 from raft.disk import leveldb_space
 from raft.disk.leveldb import LevelDB
 from shardkv import Delete, Put, aio
+from shardkv.group.server.key_index_budget import KeyIndexBudget
 from shardkv.limits import KIB
 from shardkv.node.compaction import Compactor, Database
 from shardkv.node.compaction_policy import CompactionPolicy
@@ -81,6 +83,7 @@ async def opened(path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[N
 
     with monkeypatch.context() as patch:
         patch.setattr(Compactor, "of", remember)
+        patch.setattr(KeyIndexBudget, "has_space", lambda *_, **__: False)
         async with aio.open(path, shards=4) as node.kv:
             yield node
 
