@@ -150,6 +150,7 @@ COMPILED = (
     "shardkv/group/server/config_feed.py",
     "shardkv/group/server/group.py",
     "shardkv/group/server/group_machine.py",
+    "shardkv/group/server/key_expiry.py",
     "shardkv/group/server/leader_task.py",
     "shardkv/group/server/feature_levels.py",
     "shardkv/group/server/request_metrics.py",

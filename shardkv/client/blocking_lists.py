@@ -46,7 +46,8 @@ from shardkv.protocol.compact_lists import (
     CompactRequest,
     PageOptions,
 )
-from shardkv.protocol.internal_keys import are_ordinary
+from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.internal_keys import are_ordinary, form_of
 from shardkv.protocol.lists import LIST_ROWS_MAX, ListEntry
 
 GROUPS_MAX: Final = 8
@@ -67,6 +68,8 @@ It raises `PagesUnavailable` if it has sent them in vain.
 class _FirstPage(NamedTuple):
     rows: Sequence[ListEntry]
     more: bool
+    has_forms: bool = False
+    """Whether a key has the form of an internal one (`protocol/internal_keys.py`)."""
 
 
 class BlockingLists:
@@ -155,11 +158,15 @@ class BlockingLists:
                 how = how._replace(elapsed=min(monotonic() - started, seconds / 2))
         if page is None:
             return (), self._lists.rows(selection, after, limit, how)
-        rows = page.rows[:limit]
+        rows = page.rows
+        if page.has_forms:  # Telling internal rows from users' keys may take further requests.
+            options = self._lists.options(selection, how)
+            rows = self._on_loop(self._lists.visible, rows, selection, options)
+        rows = rows[:limit]
         if not page.more or len(rows) == limit:
             return rows, None
         remaining = None if limit is None else limit - len(rows)
-        return rows, self._lists.rows(selection, rows[-1].key, remaining, how)
+        return rows, self._lists.rows(selection, page.rows[-1].key, remaining, how)
 
     def _first_page(
         self,
@@ -182,10 +189,13 @@ class BlockingLists:
         pages = self._fetch(requests, min(CALL_SECONDS, seconds / 2))
         if pages is None:
             return None
+        merged = _merge(pages, bounds.reverse)
         for page in pages:
-            if not are_ordinary(page.keys):  # Telling internal rows apart takes further requests.
-                raise PagesUnavailable
-        return _merge(pages, bounds.reverse)
+            if not are_ordinary(page.keys) and any(map(form_of, page.keys)):
+                if any(key.startswith(HIDDEN) for key in page.keys):
+                    raise PagesUnavailable  # Only the event loop skips the chunks of files.
+                merged = merged._replace(has_forms=True)
+        return merged
 
 
 @lru_cache(CACHED_OPTIONS_MAX)

@@ -6,7 +6,7 @@ and the invariants in `calling_thread.py` hold for it. Two-phase commit runs onl
 **A transaction is applied atomically and at most once.** Two-phase commit gives it a new ID, which
 the group cannot match with that of the single command. It therefore starts in only two cases: the
 command was never sent, or the engine has raised `Replan`. If a shard moves while an attempt is
-unanswered, the engine raises that only after the home shard has ruled the command out for good.
+unanswered, the engine raises that only after the home shard has permanently ruled the command out.
 Any other exception, including an interrupt, ends the call without a retry.
 
 The calling thread's view of the groups may be out of date. That is safe, because a group rejects

@@ -20,6 +20,7 @@ from shardkv.protocol.lists import ListReply, ShardPage
 
 OLDER_NODE_SECONDS: Final = 60.0
 """For how long a node that lacks the method is not asked again. It may be upgraded meanwhile."""
+SMALL_PAGE_ROWS: Final = 200
 
 
 class CompactFetcher(PageFetcher):
@@ -55,7 +56,8 @@ class CompactFetcher(PageFetcher):
         reply = decode_compact_reply(body)
         if isinstance(reply, ListReply):
             return reply
-        if not self._any_replica:  # A follower needs another round trip for its read barrier.
+        # A follower needs another round trip for its read barrier, but suits a long scan.
+        if not self._any_replica and request.after is None and len(reply.keys) <= SMALL_PAGE_ROWS:
             if reply.is_leader:
                 self._route.set_leader(page.gid, to)
             else:

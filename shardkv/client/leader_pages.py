@@ -10,7 +10,7 @@ from labrpc.clock import monotonic
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
-from shardkv.client.engine.leaders import Leaders
+from shardkv.client.engine.leaders import LATE_SECONDS_MIN, Leaders
 from shardkv.protocol.compact_lists import (
     LIST_COMPACT,
     CompactPage,
@@ -92,8 +92,9 @@ class LeaderPages:
                         if not page.is_leader:
                             self._call_soon(self._leaders.forget, gid, leader)
         except (RpcError, BadFrame):
-            self._call_soon(self._leaders.forget, gid, leader)
-            self._call_soon(self._pool.drop_idle, leader)
+            if seconds >= LATE_SECONDS_MIN:  # A very short timeout says nothing about the node.
+                self._call_soon(self._leaders.forget, gid, leader)
+                self._call_soon(self._pool.drop_idle, leader)
         if len(pages) < len(requests):
             raise PagesUnavailable
         return pages

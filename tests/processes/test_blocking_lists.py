@@ -93,6 +93,15 @@ def test_internal_rows_and_expired_keys_stay_hidden(kv):
     assert keys_of(kv, "{hidden") == [b"{hidden}"]
     with kv.lock("hidden"):
         assert keys_of(kv, "{hidden") == [b"{hidden}"]
+        assert keys_of(kv, "{hidden", reverse=True, limit=1) == [b"{hidden}"]
+
+
+def test_the_chunks_of_files_stay_hidden(kv):
+    with kv.files.open("listed file", "wb") as file:
+        file.write(bytes(20_000))
+    warm(kv, "none/")
+    for _ in range(30):
+        assert keys_of(kv, b"\xff\xffs") == []
 
 
 def test_invalid_arguments_and_a_closed_store_raise_the_usual_errors(kv):

@@ -16,7 +16,7 @@ from typing import Final
 from shardctrler.types import ShardId
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.ranges import read_range
-from shardkv.group.server.reads import wait_for_shards
+from shardkv.group.server.reads import SCAN_BYTES_MAX, wait_for_shards
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.group.statemachine.rows import row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -80,7 +80,8 @@ def read_indexed(
 
     held, routing = server.machine.shards, server.routing
     wants_every_shard = len(options.shards) == len(held)
-    bytes_left = min(options.bytes_max, PAGE_BYTES_MAX)
+    # Without values, `INDEXED_ROWS_MAX` already bounds the size of the response.
+    bytes_left = min(options.bytes_max, PAGE_BYTES_MAX) if options.values else SCAN_BYTES_MAX
     versions: list[int] = []
     values: list[bytes] = []
     for key in keys[:rows_max]:
