@@ -22,6 +22,7 @@ SIMULATED_LIMITS: Final = KeyIndexLimits(
     page_keys=2,
     scan_keys=32,
     repeated_misses=2,
+    queue_misses=2,
     scattered_misses=3,
     step_reads=2,
     pause_seconds=0.02,

@@ -17,6 +17,7 @@ from functools import partial
 from os import PathLike
 from pathlib import Path
 from random import Random
+from time import perf_counter
 from typing import Final, NamedTuple
 
 import raft.errors
@@ -314,7 +315,7 @@ async def _start_node(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
-            key_indexes=KeyIndexBudget(time.perf_counter),
+            key_indexes=KeyIndexBudget(perf_counter),
             has_disk_space=storage.has_disk_space,
             is_durable=always if storage.monitor is None else storage.monitor.is_durable,
             wall=lambda: time.time_ns() // 1_000_000,

@@ -35,6 +35,7 @@ from shardkv.limits import KIB
 UPDATE_COST: Final = 16
 """The cost of a write to a covered range."""
 LOOKUP_CREDIT: Final = 32 * UPDATE_COST
+QUEUE_LOOKUP_CREDIT: Final = 6 * UPDATE_COST
 CREDIT_MAX: Final = 4096 * UPDATE_COST
 """The limit on both credit and debt."""
 REFUSALS_PER_HIT_MAX: Final = 16
@@ -57,24 +58,35 @@ class KeyIndex:
         self.pages = KeyPages(budget.limits.page_keys)
         self._prefixes: dict[bytes, None] = {}  # the data prefixes of the indexed shards, in order
         self._demand = Demand(budget.limits)
-        self._misses: deque[Query] = deque(maxlen=HISTORY_MAX)
+        self._misses: deque[tuple[Query, bool]] = deque(maxlen=HISTORY_MAX)
         self._is_loop_notified = False
         self._builder: asyncio.Task[None] | None = None
         self._scan: KeyScan | None = None
         self._review_timer: asyncio.TimerHandle | None = None
         self._credit = 0
-        self._credited_lookups = 0
+        self._earned = 0  # the total credit of all lookups, as of `_add_credit`
+        self._queue_lookups = 0
         self._has_grown = False  # since the last review
         self.hits = self.misses = 0
         """The numbers of lookups. Concurrent threads may lose an increment."""
         rsm.on_reset = self.release
 
     def keys(
-        self, start: bytes, end: bytes | None, reverse: bool, count_max: int
+        self,
+        start: bytes,
+        end: bytes | None,
+        reverse: bool,
+        count_max: int,
+        *,
+        is_queue: bool = False,
     ) -> list[bytes] | None:
         """Return the first `count_max` keys of the served shards with `start <= key < end`.
 
         Any thread may call this, under the rule in `shardkv/node/embedded_reads.py`.
+
+        Args:
+            is_queue: Whether the range is a lock queue. A hit then saves a seek in only one shard,
+                so it justifies less work.
 
         Returns:
             The keys in the given direction, or None if the caller must scan. Ranges that keep
@@ -84,12 +96,13 @@ class KeyIndex:
             end = KEYS_END
         if start >= end or count_max <= 0:
             return []
+        self._queue_lookups += is_queue
         found = self.pages.keys(start, end, reverse, count_max)
         if found is not None:
             self.hits += 1
             return found
         self.misses += 1
-        self._misses.append(Query(start, end, reverse, count_max))
+        self._misses.append((Query(start, end, reverse, count_max), is_queue))
         if get_ident() == self._loop_thread:
             self._handle_misses()
         elif not self._is_loop_notified:
@@ -108,8 +121,8 @@ class KeyIndex:
             self._schedule_review()
         self._add_credit()
         for _ in range(len(self._misses)):
-            query = self._misses.popleft()
-            if self._credit < 0 or (pattern := self._demand.record(query)) is None:
+            query, is_queue = self._misses.popleft()
+            if self._credit < 0 or (pattern := self._demand.record(query, is_queue)) is None:
                 continue
             read_ahead = pattern is Pattern.SCATTERED
             if not self._budget.has_space(read_ahead=read_ahead):
@@ -205,9 +218,9 @@ class KeyIndex:
         self._credit = max(self._credit - UPDATE_COST * len(writes), -CREDIT_MAX)
 
     def _add_credit(self) -> None:
-        lookups = self.hits + self.misses
-        earned = (lookups - self._credited_lookups) * LOOKUP_CREDIT
-        self._credit, self._credited_lookups = min(self._credit + earned, CREDIT_MAX), lookups
+        listings = self.hits + self.misses - self._queue_lookups
+        earned = listings * LOOKUP_CREDIT + self._queue_lookups * QUEUE_LOOKUP_CREDIT
+        self._credit, self._earned = min(self._credit + earned - self._earned, CREDIT_MAX), earned
 
     # Releasing
 
@@ -230,7 +243,8 @@ class KeyIndex:
     def release(self) -> None:
         """Return to the initial state, which has no pages, timer or cost for writes."""
         self._discard()
-        self._credit, self._credited_lookups = 0, self.hits + self.misses
+        self._add_credit()
+        self._credit = 0
         if self._review_timer is not None:
             self._review_timer.cancel()
             self._review_timer = None

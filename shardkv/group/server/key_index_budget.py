@@ -21,6 +21,8 @@ class KeyIndexLimits(NamedTuple):
     """A scan ends once it has indexed this many keys."""
     repeated_misses: int = 8
     """A range is indexed after it has missed this many times."""
+    queue_misses: int = 64
+    """The same for a lock queue, whose surroundings are never indexed."""
     scattered_misses: int = 32
     """After this many misses of different ranges, their surroundings are indexed too."""
     step_reads: int = 128

@@ -38,14 +38,14 @@ class Demand:
         self._cursors: dict[tuple[bytes, bool], bytes] = {}  # by far bound and direction
         self._scattered = 0
 
-    def record(self, query: Query) -> Pattern | None:
+    def record(self, query: Query, is_queue: bool) -> Pattern | None:
         """Record a miss, and return the pattern that justifies a scan for it, if any."""
         repeats = self._repeats[query] = self._repeats.pop(query, 0) + 1
         if len(self._repeats) > HISTORY_MAX:
             del self._repeats[next(iter(self._repeats))]
-        if repeats >= self._limits.repeated_misses:
+        if repeats >= (self._limits.queue_misses if is_queue else self._limits.repeated_misses):
             return Pattern.REPEATED
-        if self._is_next_page(query) or repeats > 1:
+        if is_queue or self._is_next_page(query) or repeats > 1:
             return None
         self._scattered += 1
         return Pattern.SCATTERED if self._scattered >= self._limits.scattered_misses else None

@@ -147,7 +147,7 @@ def _find_predecessor(
 def _indexed_keys(server: GroupServer, prefix: bytes) -> list[bytes] | None:
     """Return all keys with a prefix from the key index, or None if they must be scanned."""
     end = after_prefix(prefix) if prefix.rstrip(b"\xff") else None
-    keys = server.key_index.keys(prefix, end, False, INDEXED_KEYS_MAX + 1)
+    keys = server.key_index.keys(prefix, end, False, INDEXED_KEYS_MAX + 1, is_queue=True)
     return None if keys is None or len(keys) > INDEXED_KEYS_MAX else keys
 
 

@@ -293,6 +293,15 @@ async def test_full_memory_is_kept_while_useful_and_otherwise_goes_to_another_gr
 
 
 @in_virtual_time
+async def test_only_a_busy_lock_queue_is_indexed() -> None:
+    rows, busy = IndexedRows(1000), ten_keys(500)
+    for query in scattered(1000, 500) + [busy] * rows.budget.limits.queue_misses:
+        rows.index.keys(*query, is_queue=True)
+        await asyncio.sleep(0.001)
+    assert rows.index.pages.covered() == [busy[:2]]
+
+
+@in_virtual_time
 async def test_a_consumed_queue_leaves_no_empty_pages() -> None:
     rows = IndexedRows(100)
     for number in range(500):
