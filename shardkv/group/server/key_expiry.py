@@ -50,6 +50,7 @@ jump shortens it by at most 0.5 seconds.
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raft.errors import NotLeader, RaftError
@@ -499,9 +500,9 @@ class KeyExpirer:
         """Expire due keys for at most `seconds`. An embedded store calls this while opening."""
         started = self._loop.time()
         while not self._can_advance_time and self._loop.time() - started < seconds:
-            try:
+            with suppress(RaftError):  # the only voter is about to be elected
                 await self.wait_ready()
-            except RaftError:  # the only voter is about to be elected
+            if not self._can_advance_time:
                 await asyncio.sleep(ELECTION_POLL_SECONDS)
         while (
             self._can_advance_time
