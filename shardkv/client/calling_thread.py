@@ -278,7 +278,7 @@ class CallingThread:
 
     def delete_as_control(self, key: bytes, version: KeyVersion, timeout: float) -> None:
         """Delete a key if it has this version, without waiting for admission."""
-        pending = Pending(self._unsent, key, _DELETE, b"", version)
+        pending = build_write(self._unsent, _DELETE, key, b"", version, None, None, self._cluster)
         pending.priority = CONTROL
         self._hints.record_write(key, self._run(self._engine, pending, timeout), True)
 
