@@ -64,7 +64,6 @@ def _loaded(share: float) -> Row:
 _PROCESSES_32: Final = partial(blocking, processes=32)
 _HTTP_32: Final = partial(http, connections=32)
 ROWS: Final[Mapping[str, Row]] = {
-    "p1": Row("1 process", blocking),
     "p8": Row("8 processes", partial(blocking, processes=8), warm_up_seconds=2),
     "p32": Row("32 processes", _PROCESSES_32, warm_up_seconds=6),
     "t16": Row("16 threads", partial(blocking, threads=16)),
@@ -107,7 +106,7 @@ ROWS: Final[Mapping[str, Row]] = {
         operations=("get",),
     ),
 }
-HEADLINE_ROWS: Final = ("p1", "p32", "http32", "grpc32", "p32-indirect", "delay")
+HEADLINE_ROWS: Final = ("p32", "http32", "grpc32", "p32-indirect", "delay")
 """The rows that the README shows. They are measured in several separate runs."""
 
 

@@ -134,7 +134,10 @@ def page(results: Results) -> str:
 def readme(text: str, results: Results) -> str:
     """Return the README with the part between its two markers regenerated."""
     begin, end = text.index(README_BEGIN) + len(README_BEGIN), text.index(README_END)
-    generated = headline.readme(results["clients"], results["failover"])
+    generated = [
+        *headline.readme(results["clients"], results["failover"]),
+        *single_client.readme(results["single-client"]),
+    ]
     return "\n".join([text[:begin], *map(wrap, generated), text[end:]])
 
 

@@ -65,6 +65,7 @@ def clients(found: Found) -> Section:
         yield f"**Not measured:** {ROWS[name].title}: {reason}.\n"
     yield "### Where etcd wins\n"
     yield etcd_wins(found)
+    yield "[One blocking client](#one-blocking-client) has the figures for a single process.\n"
     yield "### Workloads\n"
     yield (
         "**Processes** have one blocking call in flight each, as under gunicorn or Celery, and "

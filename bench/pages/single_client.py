@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from bench.generators.single_client_worker import LISTED_KEYS, LISTED_VALUE_BYTES, PREFIXES
+from bench.measuring import median
 from bench.pages.tables import Found, Section, middle, rate_and_latency, ratio, spread, table
 from bench.single_client import COMPILED, DEFAULT, LEAD_IN_SECONDS, ROWS
 from bench.stores import ETCD, KEYS, VALUE_BYTES
@@ -26,6 +27,19 @@ def single_client(found: Found) -> Section:
     yield "CPU time per call of all nodes, with the client's in parentheses, in microseconds:\n"
     yield _table(found, found["rows"], _cpu_time)
     yield from _method(found)
+
+
+def readme(found: Found) -> Section:
+    """Yield the README's table, which omits baselines and the spread."""
+    about = found["about"]
+    yield (
+        f"For one blocking Python client, these are the rates of shardkv {about['version']} "
+        f"relative to etcd {found[ETCD]} (medians of {about['options']['rounds']} rounds):\n"
+    )
+    rows = [row for row in found["rows"] if row["build"] in (DEFAULT, COMPILED, ETCD)]
+    yield ratio_table({**found, "rows": rows}, lambda ratios: f"{median(ratios):.2f}")
+    if problems(found):
+        yield "**Warning:** this run had problems, which the performance page lists.\n"
 
 
 def ratio_table(found: Found, summarize: Callable[[Sequence[float]], str]) -> str:

@@ -45,7 +45,7 @@ def test_missing_programs_are_named_with_their_packages(
 
 
 def test_a_wrong_etcd_path_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--rows", "p1", "--etcd", str(tmp_path / "etcd")]) == 2
+    assert main(["--rows", "p8", "--etcd", str(tmp_path / "etcd")]) == 2
     assert "is not an executable; check --etcd" in capsys.readouterr().err
 
 
@@ -90,7 +90,7 @@ def test_without_direct_connections_a_node_has_only_its_fixed_ports() -> None:
 def test_a_directory_that_is_not_a_virtualenv_is_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["--rows", "p1", "--no-etcd", "--venv", str(tmp_path)]) == 2
+    assert main(["--rows", "p8", "--no-etcd", "--venv", str(tmp_path)]) == 2
     assert "is not a virtualenv" in capsys.readouterr().err
 
 
@@ -135,7 +135,7 @@ def test_a_get_counts_only_if_it_returns_the_value(store: type[Shardkv | Etcd], 
 def test_a_blocking_get_of_a_missing_key_is_an_error() -> None:
     with (
         Shardkv.started(Build.of(BUILD_VENV)) as running,
-        ROWS["p1"].generator(running) as generate,
+        ROWS["t16"].generator(running) as generate,
     ):
         figures = generate("get", 1).figures
 

@@ -97,7 +97,11 @@ def test_the_gateway_is_compared_with_each_client_including_the_nodes() -> None:
 def test_the_readme_table_also_shows_a_loss() -> None:
     stores = {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}
     outages = {"about": {"version": "0.7.0"}, "stores": stores}
-    results = {"clients": result(rounds(500), rounds(1000)), "failover": outages}
+    results = {
+        **report.published(),
+        "clients": result(rounds(500), rounds(1000)),
+        "failover": outages,
+    }
 
     text = report.readme(f"a\n{report.README_BEGIN}stale\n{report.README_END}b\n", results)
 
@@ -117,7 +121,7 @@ def test_the_readme_table_also_shows_a_loss() -> None:
 def test_an_unreliable_round_is_reported(change: dict[str, Any], warning: str) -> None:
     found = result(rounds(1, 1, 1), [*rounds(1, 1), *rounds(1, **change)])
 
-    assert f"**Warning:** etcd, puts, 1 process: {warning}" in "\n".join(headline.clients(found))
+    assert f"**Warning:** etcd, puts, 16 threads: {warning}" in "\n".join(headline.clients(found))
 
 
 def test_the_loads_where_etcd_wins_are_named() -> None:
@@ -182,7 +186,7 @@ def test_a_saturated_load_generator_is_reported() -> None:
         ("", True),
         ("--rounds 2", False),
         ("--venv other", False),
-        ("--rows p1", False),
+        ("--rows p8", False),
         ("--publish --rounds 2", True),
         ("--publish --rows failover", True),
     ],
@@ -191,7 +195,7 @@ def test_options_keep_a_run_from_publishing(arguments: str, publishes: bool) -> 
     assert parse(arguments.split()).publish is publishes
 
 
-@pytest.mark.parametrize("arguments", ["--venv x", "--rows p1", "--no-etcd", "--operations get"])
+@pytest.mark.parametrize("arguments", ["--venv x", "--rows p8", "--no-etcd", "--operations get"])
 def test_incomplete_results_cannot_be_published(
     arguments: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

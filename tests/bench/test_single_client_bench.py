@@ -10,6 +10,7 @@ import pytest
 
 from bench import cluster, report, single_client
 from bench.generators.single_client_worker import Shardkv, Workload, WrongResult
+from bench.pages.single_client import readme
 from bench.pages.single_client import single_client as section
 from bench.single_client import ROWS, Row, main, parse
 from tests.support.platforms import needs_linux
@@ -99,7 +100,13 @@ def result() -> dict[str, Any]:
         for (build, groups), rates in columns.items()
     ]
     return {
-        "about": {"options": {"rounds": 3, "seconds": 1}, "cores": 2, "load_before": 0.0},
+        "etcd": "3.5",
+        "about": {
+            "version": "9.9.9",
+            "options": {"rounds": 3, "seconds": 1},
+            "cores": 2,
+            "load_before": 0.0,
+        },
         "builds": {"compiled": {"python": "3.99"}, "old": {"version": "0.7.0"}},
         "etcd_client": "aetcd",
         "rows": rows,
@@ -113,6 +120,10 @@ def test_the_page_shows_the_median_of_the_ratios_within_rounds() -> None:
     assert "| Put | 2.00 [0.25, 3.00] | 3.00 [3.00, 3.00] | 0.10 [0.10, 0.10] |\n" in text
     assert "| Put | 200 (1.0, 2.0) |" in text and "| Put | 400 (30) |" in text
     assert "Warning" not in text and "Not measured" not in text
+
+
+def test_the_readme_shows_the_medians_without_baselines() -> None:
+    assert "| Put | 2.00 | 3.00 |\n" in "\n".join(readme(result()))
 
 
 def test_the_page_reports_an_unreliable_or_incomplete_run() -> None:
