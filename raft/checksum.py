@@ -12,4 +12,4 @@ crc32: Callable[..., int]
 try:
     from zlib_ng.zlib_ng import crc32
 except ImportError:
-    from zlib import crc32
+    from zlib import crc32  # type: ignore[assignment, no-redef, unused-ignore]
