@@ -10,6 +10,6 @@ __all__ = ["crc32"]
 
 crc32: Callable[..., int]
 try:
-    from zlib_ng.zlib_ng import crc32
+    from zlib_ng.zlib_ng import crc32  # type: ignore[no-redef, unused-ignore]
 except ImportError:
-    from zlib import crc32  # type: ignore[assignment, no-redef, unused-ignore]
+    from zlib import crc32
