@@ -145,13 +145,14 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 
 
 @pytest.mark.patches
-def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
+def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade(monkeypatch) -> None:
     async def too_early(*_: object) -> NoReturn:
         raise Refused(kv.LEVEL_TOO_LOW, "a node runs an older version")
 
     async def scenario(world: AuthorizedCluster) -> None:
         clerk = world.ops
         await clerk.put("a", "1", ttl=KEEP)
+        monkeypatch.setattr("shardkv.group.server.service.LEVELS", dict.fromkeys(kv.LEVELS, 99))
         for node in world.cluster.nodes.values():
             assert node.assembly is not None
             node.assembly.service._require_feature_level = too_early  # type: ignore[method-assign]

@@ -36,8 +36,8 @@ class SaturatedWorld(World):
         super().__init__()
         self.on_loop(lambda: self.nodes[1].serve(READ, self._read))
 
-    async def _serve(self, node: GrpcTransport, body: bytes) -> bytes:
-        reply = decode_reply(await super()._serve(node, body))
+    async def _serve(self, node: GrpcTransport, method: str, body: bytes) -> bytes:
+        reply = decode_reply(await super()._serve(node, method, body))
         if reply.status is Status.ANSWERED:
             reply = reply._replace(leader=Leader("a", node.address) if self.is_saturated else None)
         return encode_reply(reply)
