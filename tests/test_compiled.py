@@ -6,6 +6,7 @@ same messages at the same times.
 """
 
 import ast
+import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -280,3 +281,19 @@ def read():
     assert none_checks_in_finally(ends) == [7]
     assert generators_that_are_lists("def rows():\n  return (row for row in disk)") == [2]
     assert generators_that_are_lists("first = next(row for row in disk)") == [1]
+
+
+@pytest.mark.slow
+def test_no_weak_container_is_declared_for_a_compiled_class() -> None:
+    """The instances of a compiled class cannot be referenced weakly."""
+    classes = {
+        name for file in compiled() for name in re.findall(r"(?m)^class (\w+)", file.read_text())
+    }
+    weak = {
+        name
+        for path in sources(*MAY_IMPORT)
+        for name in re.findall(r"(?:Weak\w+|weakref\.ref)\[\"?(\w+)", (ROOT / path).read_text())
+    }
+
+    assert weak
+    assert not weak & classes

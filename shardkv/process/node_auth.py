@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final, TypeVar
-from weakref import WeakSet
 
 from labrpc.address_book import AddressBook
 from labrpc.errors import Refused, RpcError
@@ -140,7 +139,7 @@ class NodeAuth:
             *_secret_readers(directory, config), self._rejecting_peers, self._on_secrets_changed
         )
         self._authorizers: list[RpcAuthorizer] = []
-        self._transports: WeakSet[GrpcTransport] = WeakSet()
+        self._transports: list[GrpcTransport] = []
         self._presented = self.secret
         self._reloading: asyncio.Task[None] | None = None
         proves = bool(self.secret) or (self.tls is not None and config.tls_client_auth)
@@ -268,13 +267,13 @@ class NodeAuth:
 
         clients = make("clients", config.client, shares.clients)
         peers = make("peers", config.peer, shares.peers)
-        self._transports.update((clients, peers))
+        self._transports.extend((clients, peers))
         return clients, peers
 
     def make_watch_transport(self) -> GrpcTransport:
         """Create separate connections for the watches that this node runs for HTTP clients."""
         transport = self._make_transport(tls=self.tls.peers if self.tls is not None else None)
-        self._transports.add(transport)
+        self._transports.append(transport)
         return transport
 
 

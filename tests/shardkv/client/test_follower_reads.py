@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.grpc.transport import GrpcTransport
-from shardkv.client import follower_reads
+from shardkv.client import calling_thread, follower_reads
 from shardkv.protocol.kv import Denied, Leader, Status, decode_reply, encode_reply
 from shardkv.protocol.reads import (
     READ,
@@ -57,6 +57,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[SaturatedWorld]:
     monkeypatch.setattr(follower_reads, "SPREAD_SECONDS", 0.02)
     monkeypatch.setattr(follower_reads, "PAUSE_SECONDS", 600.0)
     monkeypatch.setattr(follower_reads, "REPLY_SECONDS", 60.0)
+    assert calling_thread.REPLY_SECONDS < 1, "its own copy decides which gets may use a follower"
     made = SaturatedWorld()
     with made.kv:
         made.warm()
