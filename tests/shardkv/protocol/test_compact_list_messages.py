@@ -12,7 +12,7 @@ from shardkv.protocol.compact_lists import (
     encode_compact,
     encode_compact_page,
 )
-from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.kv import FORMAT, BadFrame, Status, pack
 from shardkv.protocol.lists import ListReply, encode_list_reply
 from shardkv.protocol.ranges import BOUND_BYTES_MAX, Bounds
 
@@ -55,8 +55,9 @@ def test_a_response_of_list_is_never_taken_for_a_page(status):
     ],
 )
 def test_an_invalid_request_is_rejected(fields):
+    options, prefix, after, bounds = REQUEST._replace(**fields)
     with pytest.raises(BadFrame):
-        decode_compact(encode_compact(REQUEST._replace(**fields)))
+        decode_compact(pack((FORMAT, pack((FORMAT, *options)), prefix, after, bounds[:3])))
 
 
 @pytest.mark.parametrize(
@@ -72,4 +73,4 @@ def test_an_invalid_request_is_rejected(fields):
 )
 def test_an_invalid_page_is_rejected(fields):
     with pytest.raises(BadFrame):
-        decode_compact_reply(encode_compact_page(PAGE._replace(**fields)))
+        decode_compact_reply(pack((FORMAT, *PAGE._replace(**fields))))
