@@ -61,7 +61,7 @@ Its cause may persist, as with an overloaded or older node, and would double the
 FetchPages = Callable[[Sequence[CompactRequest], float], Sequence[CompactPage] | None]
 """Returns the page of each request within a timeout, or None if it cannot send the requests.
 
-It raises `PagesUnavailable` if it has sent them in vain.
+It raises `PagesUnavailable` if it sent the requests but cannot use the responses.
 """
 
 

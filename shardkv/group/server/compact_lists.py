@@ -65,7 +65,7 @@ def read_indexed(
     options, prefix, after, bounds = request
     may_be_large = options.rows_max > INDEXED_ROWS_MAX
     if may_be_large and after is not None:
-        return None  # The pages of a long scan are no reason to build an index.
+        return None  # A long scan must not cause an index to be built.
     start, end = prefix, prefix_end(prefix)
     if after is not None or bounds != WHOLE_PREFIX:
         # Permissions rely on the range staying within the prefix.
