@@ -21,11 +21,11 @@ therefore seen every live claim (`TtlTable.claims`).
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final
 
 from labrpc.transport import Transport
 from raft.disk.range_heads import first_rows, heads
+from raft.disk.worker import resolve_future
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.change_feed import ChangeFeed, ChangeFeedService
@@ -104,9 +104,12 @@ class QueueService:
         """Wait until the next batch is applied, or until time `until`."""
         batch = self._loop.create_future()
         server.rsm.batch_waiters.append(batch)
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                await batch
+        # Every acquisition waits here, and a timer costs less than `asyncio.timeout_at`.
+        timer = self._loop.call_at(until, resolve_future, batch, None)
+        try:
+            await batch
+        finally:
+            timer.cancel()
 
 
 def _find_predecessor(
