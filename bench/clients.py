@@ -28,6 +28,9 @@ LOADED_PROCESSES: Final = 16
 CAPACITY_SECONDS: Final = 4
 OPEN_LOOP_STRETCH: Final = 3
 """An open loop's rounds are this many times as long, so that p99 has enough samples."""
+WARM_UP_CALLS: Final = 320
+"""After this many puts, a client process has opened its sessions with 99% of the 64 shards."""
+WARM_UP_IDLE_SECONDS_MAX: Final = 5
 DELAYED: Final = Network(peer_delay_seconds=PEER_DELAY_MS / 1000)
 
 
@@ -38,8 +41,8 @@ class Row(NamedTuple):
     generator: Callable[[Cluster], contextlib.AbstractContextManager[Generator]]
     protects: str | None = None
     """The baseline row that this row repeats with TLS and authentication, in the same rounds."""
-    warm_up_seconds: int = 1
-    """Long enough for every client process to open its session with each of the 64 shards."""
+    warm_up_calls: int = WARM_UP_CALLS
+    """The calls that precede the first round. A fixed time would be too short on a slow machine."""
     network: Network = LOOPBACK
     node_cores: float | None = None
     """The CPU quota of each node."""
@@ -64,24 +67,29 @@ def _loaded(share: float) -> Row:
 _PROCESSES_32: Final = partial(blocking, processes=32)
 _HTTP_32: Final = partial(http, connections=32)
 ROWS: Final[Mapping[str, Row]] = {
-    "p8": Row("8 processes", partial(blocking, processes=8), warm_up_seconds=2),
-    "p32": Row("32 processes", _PROCESSES_32, warm_up_seconds=6),
+    "p8": Row("8 processes", partial(blocking, processes=8), warm_up_calls=8 * WARM_UP_CALLS),
+    "p32": Row("32 processes", _PROCESSES_32, warm_up_calls=32 * WARM_UP_CALLS),
     "t16": Row("16 threads", partial(blocking, threads=16)),
     "http32": Row("32 HTTP connections", _HTTP_32),
     "grpc32": Row("32 gRPC connections", partial(grpc, connections=32)),
-    "p32-tls": Row("32 processes, TLS and login", _PROCESSES_32, protects="p32", warm_up_seconds=6),
-    "http32-tls": Row("32 HTTP connections, TLS and login", _HTTP_32, protects="http32"),
+    "p32-tls": Row(
+        "32 processes, TLS and a token",
+        _PROCESSES_32,
+        protects="p32",
+        warm_up_calls=32 * WARM_UP_CALLS,
+    ),
+    "http32-tls": Row("32 HTTP connections, TLS and a token", _HTTP_32, protects="http32"),
     "pipelined": Row("1 asyncio process, 100 in flight", partial(pipelined, in_flight=100)),
     "p16-quota": Row(
         "16 processes, a quarter of a core per node",
         partial(blocking, processes=16),
-        warm_up_seconds=6,
+        warm_up_calls=16 * WARM_UP_CALLS,
         node_cores=0.25,
     ),
     "p32-indirect": Row(
         "32 processes, `direct_connections: false`",
         _PROCESSES_32,
-        warm_up_seconds=8,
+        warm_up_calls=32 * WARM_UP_CALLS,
         network=Network(direct_connections=False),
     ),
     "delay": Row(
@@ -106,7 +114,7 @@ ROWS: Final[Mapping[str, Row]] = {
         operations=("get",),
     ),
 }
-HEADLINE_ROWS: Final = ("p32", "http32", "grpc32", "p32-indirect", "delay")
+HEADLINE_ROWS: Final = ("p32", "p32-tls", "http32", "grpc32", "p32-indirect", "delay")
 """The rows that the README shows. They are measured in several separate runs."""
 
 
@@ -193,8 +201,8 @@ def _subject(
 
 def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterator[dict[str, Any]]:
     if operation == plan.operations[0]:
-        for subject in subjects:  # Opens connections and sessions.
-            subject.generate(operation, ROWS[subject.row].warm_up_seconds)
+        for subject in subjects:
+            _warm_up(subject, operation)
     rows: dict[str, dict[str, list[dict[str, Any]]]] = {}
     for number in range(plan.rounds):
         for subject in reversed(subjects) if number % 2 else subjects:
@@ -202,6 +210,17 @@ def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterato
             rounds.append(_round(subject, operation, plan.seconds))
     for row, stores in rows.items():
         yield {"row": row, "operation": operation, "stores": stores}
+
+
+def _warm_up(subject: _Subject, operation: str) -> None:
+    """Open the clients' connections and sessions."""
+    calls_left = ROWS[subject.row].warm_up_calls
+    idle_seconds = 0
+    # If the cluster completes nothing, the rounds report that.
+    while calls_left > 0 and idle_seconds < WARM_UP_IDLE_SECONDS_MAX:
+        calls = subject.generate(operation, 1).figures.operations
+        calls_left -= calls
+        idle_seconds = 0 if calls else idle_seconds + 1
 
 
 def _round(subject: _Subject, operation: str, seconds: int) -> dict[str, Any]:

@@ -40,8 +40,8 @@ BUSY_SECONDS: Final = 60
 BULK_KEYS: Final = 1000
 LISTED_KEYS: Final = 10
 """The keys are decimal numbers, so this many share a prefix without the last digit."""
-CALLS: Final = {"get": 2000, "put": 200, "put_many": 2, "list": 500}
-"""The number of calls per round and store."""
+CALLS: Final = {"get": 2000, "put": 200, "put_many": 14, "list": 500}
+"""The number of calls per round and store. The percentiles cover the calls of all rounds."""
 LIST_WARM_UP_SECONDS: Final = 4.0
 """Long enough for shardkv to build its key index."""
 
@@ -119,19 +119,25 @@ def arguments_of(operation: str, keys: Sequence[str], rng: Random) -> tuple[Any,
     return (key[:-1] if operation == "list" else key,)
 
 
+class Round(NamedTuple):
+    """The mean CPU time of some calls and the latency of each, in microseconds."""
+
+    cpu_us: float
+    latencies_us: list[float]
+
+
 def measure(
     call: Callable[..., object], calls: Sequence[tuple[Any, ...]]
-) -> tuple[dict[str, float], list[Any]]:
-    """Make the calls. Return their mean CPU time and their latency, and their results."""
+) -> tuple[Round, list[Any]]:
+    """Make the calls, and return their times and their results."""
     results, moments = [], [time.perf_counter()]
     cpu_before = time.process_time()
     for arguments in calls:
         results.append(call(*arguments))
         moments.append(time.perf_counter())
     cpu = (time.process_time() - cpu_before) / len(calls)
-    took = [end - begin for begin, end in pairwise(moments)]
-    p50, p99 = quantile(took, 0.5), quantile(took, 0.99)
-    return {"cpu_us": cpu * 1e6, "p50_us": p50 * 1e6, "p99_us": p99 * 1e6}, results
+    latencies = [(end - begin) * 1e6 for begin, end in pairwise(moments)]
+    return Round(cpu * 1e6, latencies), results
 
 
 def check(operation: str, results: Mapping[str, list[Any]]) -> None:
@@ -164,7 +170,7 @@ def run(subjects: Mapping[str, Subject], options: argparse.Namespace) -> list[di
             while time.monotonic() < until:
                 for function in functions.values():
                     function(*arguments_of(operation, keys, rng))
-        rounds: dict[str, list[dict[str, float]]] = {name: [] for name in functions}
+        rounds: dict[str, list[Round]] = {name: [] for name in functions}
         for _ in range(1 + options.rounds):  # The first round warms up, and is not reported.
             size = max(1, round(count * options.scale))
             calls = [arguments_of(operation, keys, rng) for _ in range(size)]
@@ -174,8 +180,18 @@ def run(subjects: Mapping[str, Subject], options: argparse.Namespace) -> list[di
                 rounds[name].append(figures)
             check(operation, results)
         for name, (_, *seen) in rounds.items():
-            rows.append({"operation": operation, "store": name, "rounds": seen})
-            cpu, p50, p99 = (median(one[figure] for one in seen) for figure in seen[0])
+            latencies = [latency for one in seen for latency in one.latencies_us]
+            cpu = median(one.cpu_us for one in seen)
+            p50, p99 = quantile(latencies, 0.5), quantile(latencies, 0.99)
+            rows.append(
+                {
+                    "operation": operation,
+                    "store": name,
+                    "rounds": [{"cpu_us": one.cpu_us} for one in seen],
+                    "p50_us": p50,
+                    "p99_us": p99,
+                }
+            )
             print(f"{operation:9} {name:10} CPU {cpu:9.1f} µs  p50 {p50:9.1f}  p99 {p99:9.1f}")
     return rows
 

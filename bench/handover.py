@@ -200,6 +200,7 @@ async def measure(
     moving: list[Stretch] = []
     still: list[Stretch] = []
     took: list[float] = []
+    shares: list[float] = []
     config = (await control.newest()).config
     gid = config.shards[shard]
     for _ in range(moves):
@@ -215,11 +216,13 @@ async def measure(
         handovers.append(load.between(max(begun, settled - 1.0), settled + 0.1))
         moving += load.seconds(begun, max(settled, begun + 1.0))
         took.append(settled - begun)
+        # The machine's speed drifts, so each move is compared with the seconds just before it.
+        shares.append(load.between(begun, settled).rate / load.between(rest, begun).rate)
     load.stopped = True
     await loading
     if load.failures:
         print("failures:", len(load.failures), load.failures[0])
-    share = median(one.rate for one in moving) / median(one.rate for one in still)
+    share = median(shares)
     print(
         f"{len(took)} moves of {median(took):.1f} s, load average {os.getloadavg()[0]:.0f}; ms, "
         "median/max:\n"
@@ -242,7 +245,7 @@ async def measure(
         "no answer in a hand-over, ms": median(one.gap for one in handovers) * 1000,
         "p99 moving, ms": percentile(moving, 0.99) * 1000,
         "p99 at rest, ms": percentile(still, 0.99) * 1000,
-        "answers, of those at rest": share,
+        "relative rates": shares,
         "failed": len(load.failures),
     }
 
@@ -274,7 +277,7 @@ async def run(
             if mib <= FULL_LOAD_MIB_MAX:
                 print(f"{mib:4d} MiB, full load: ", end="")
                 full = await measure(kv, control, watch, shard, moves, 0.0)
-                rows[-1]["answers at full load"] = full["answers, of those at rest"]
+                rows[-1]["relative rates at full load"] = full["relative rates"]
         await asyncio.to_thread(set_move_budget, running, budget)
         print(f"{filled:4d} MiB, move budget {budget}%: ", end="")
         figures = await measure(kv, control, watch, shard, moves, rate)

@@ -24,8 +24,9 @@ def embedded(found: Found) -> Section:
         f"{found['about']['options']['keys']:,} values of {VALUE_BYTES} bytes and syncs every "
         "write: SQLite has a `WITHOUT ROWID` table, `journal_mode=WAL` and `synchronous=FULL`, and "
         "diskcache has `sqlite_synchronous=2` and no eviction. Both put many keys in one "
-        "transaction. A cell shows the process's CPU time per call, with the p50 and p99 latency, "
-        "in microseconds. Listings follow a warm-up, in which shardkv builds its key index.\n"
+        "transaction. A cell shows the process's CPU time per call, with the p50 and p99 latency "
+        "of all rounds' calls, in microseconds. Listings follow a warm-up, in which shardkv builds "
+        "its key index.\n"
     )
     rows = {(row["operation"], row["store"]): row for row in found["rows"]}
     lines = []
@@ -41,5 +42,5 @@ def embedded(found: Found) -> Section:
 def _cell(row: Found | None) -> str:
     if row is None:
         return ""
-    cpu, p50, p99 = (middle(row, name) for name in ("cpu_us", "p50_us", "p99_us"))
+    cpu, p50, p99 = middle(row, "cpu_us"), row["p50_us"], row["p99_us"]
     return f"{cpu:,.0f} ({p50:,.0f}, {p99:,.0f})"

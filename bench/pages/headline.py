@@ -30,7 +30,7 @@ FAULT_TITLES: Final = {KILL: "is killed", HANG: "hangs", POWER_LOSS: "loses powe
 BUSY_CORES: Final = 0.8
 """A single-threaded load generator that uses more of a core than this may limit the rate."""
 SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
-UNLISTED_ROWS: Final = ("p8", "p32-tls", "http32-tls", "delay-leases")
+UNLISTED_ROWS: Final = ("http32-tls", "delay-leases")
 """Rows that the page's tables of rates omit, because another row or table shows the same effect."""
 PERCENTILES: Final = {"p50_ms": "p50", "p99_ms": "p99"}
 _MORE_CORES: Final = (
@@ -167,7 +167,7 @@ def _outage_sentence(found: Found) -> str:
             subject = "it" if clauses else "the leader"
             clauses.append(f"in {ours:.2f} s (etcd: {theirs:.2f} s) if {subject} {title}")
     listed = " and ".join(filter(None, (", ".join(clauses[:-1]), clauses[-1])))
-    return f"With shardkv {found['about']['version']}, writes resume {listed} (medians).\n"
+    return f"With shardkv {found['about']['version']}, writes resume {listed} (medians)."
 
 
 def elections(found: Found) -> Section:
@@ -212,13 +212,12 @@ def readme(loads: Found, outages: Found) -> Section:
     )
     yield (
         f"At {ROWS['delay'].title}, a put takes {p50} times as long as on etcd at the median, and "
-        f"{p99} times at p99. {_MORE_CORES}\n"
+        f"{p99} times at p99. {_outage_sentence(outages)}\n"
     )
     if loads["about"]["load_before"] > loads["about"]["cores"]:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
     if problems(loads):
         yield "**Warning:** this run had problems, which the performance page lists.\n"
-    yield _outage_sentence(outages)
 
 
 def etcd_wins(found: Found) -> str:
@@ -233,7 +232,7 @@ def etcd_wins(found: Found) -> str:
             ]
         else:
             share = round(median(_ratios(stores[OURS], stores[ETCD])), 2)
-            lost = [f"{operation}s {share:.2f}"] if share < 1 else []
+            lost = [f"{operation}s"] if share < 1 else []
         if lost:
             wins.setdefault(ROWS[name].title, []).extend(lost)
     listed = "; ".join(f"{title} ({', '.join(lost)})" for title, lost in wins.items())
@@ -377,11 +376,15 @@ def _generator_load(found: Found) -> str:
 
 
 def _protection_table(found: Found) -> str:
-    rows = {key: runs[0] for key, runs in _runs(found).items()}  # Only the first run has TLS.
+    rows = _by_name(found)
     lines = []
     for (name, operation), stores in rows.items():
         if (plain := ROWS[name].protects) is not None:
-            shares = (spread(_ratios(stores[s], rows[plain, operation][s])) for s in (OURS, ETCD))
+            shares = []
+            for store in (OURS, ETCD):
+                # A row that the README does not show is measured only in the first run.
+                same_rounds = rows[plain, operation][store][: len(stores[store])]
+                shares.append(spread(_ratios(stores[store], same_rounds)))
             lines.append((f"{ROWS[plain].title}, {operation}s", *shares))
     return table(("Load", OURS, ETCD), lines)
 

@@ -17,7 +17,7 @@ def single_client(found: Found) -> Section:
         f"shardkv's rate by etcd's in each of {options['rounds']} rounds, and shows the median. "
         "Above 1, shardkv is faster.\n"
     )
-    yield ratio_table(found, spread)
+    yield _ratio_table(found)
     if COMPILED not in found["builds"]:
         yield "**Not measured:** the compiled build.\n"
     for problem in problems(found):
@@ -31,25 +31,35 @@ def single_client(found: Found) -> Section:
 
 def readme(found: Found) -> Section:
     """Yield the README's table, which omits baselines and the spread."""
-    about = found["about"]
-    yield (
-        f"For one blocking Python client, these are the rates of shardkv {about['version']} "
-        f"relative to etcd {found[ETCD]} (medians of {about['options']['rounds']} rounds):\n"
-    )
-    rows = [row for row in found["rows"] if row["build"] in (DEFAULT, COMPILED, ETCD)]
-    yield ratio_table({**found, "rows": rows}, lambda ratios: f"{median(ratios):.2f}")
+    groups = " / ".join(map(str, found["about"]["options"]["groups"]))
+    yield f"For one blocking Python client and {groups} Raft groups, the ratios to etcd are:\n"
+    etcd = _etcd_rounds(found)
+    builds: dict[str, dict[str, list[str]]] = {}
+    for row in found["rows"]:
+        if row["build"] in (DEFAULT, COMPILED):
+            share = median(ratio(row["rounds"], etcd[row["operation"]], "per_second"))
+            cells = builds.setdefault(row["build"], {})
+            cells.setdefault(row["operation"], []).append(f"{share:.1f}")
+    lines = [
+        (name.capitalize(), *map(" / ".join, cells.values())) for name, cells in builds.items()
+    ]
+    yield table(("Build", *(ROWS[operation].title for operation in etcd)), lines)
     if problems(found):
         yield "**Warning:** this run had problems, which the performance page lists.\n"
 
 
-def ratio_table(found: Found, summarize: Callable[[Sequence[float]], str]) -> str:
-    """Tabulate the rates relative to etcd's. `summarize` formats the ratios of all rounds."""
-    etcd = {row["operation"]: row["rounds"] for row in found["rows"] if row["build"] == ETCD}
+def _ratio_table(found: Found) -> str:
+    """Tabulate the rates relative to etcd's."""
+    etcd = _etcd_rounds(found)
 
     def cell(row: Found) -> str:
-        return summarize(ratio(row["rounds"], etcd[row["operation"]], "per_second"))
+        return spread(ratio(row["rounds"], etcd[row["operation"]], "per_second"))
 
     return _table(found, [row for row in found["rows"] if row["build"] != ETCD], cell)
+
+
+def _etcd_rounds(found: Found) -> dict[str, Sequence[Found]]:
+    return {row["operation"]: row["rounds"] for row in found["rows"] if row["build"] == ETCD}
 
 
 def problems(found: Found) -> list[str]:

@@ -16,7 +16,7 @@ HANDOVER_COLUMNS: Final = {
     "the worst, ms": "Slowest put at cutover, ms",
     "p99 moving, ms": "p99 during move, ms",
     "p99 at rest, ms": "p99 before, ms",
-    "answers at full load": "Relative rate at full load",
+    "relative rates at full load": "Relative rate at full load",
     "failed": "Failed puts",
 }
 TRANSFER_COLUMNS: Final = {
@@ -41,7 +41,8 @@ def handover(found: Found) -> Section:
     yield (
         f"A client makes {found['about']['options']['rate']:,.0f} puts per second to a shard that "
         "moves between two groups. The transfer yields to client requests. The cutover is the last "
-        "second of a move. The relative rate compares the move with the time before it.\n"
+        "second of a move. The relative rate is measured separately, with as many puts to all "
+        "shards as the cluster completes, and compares each move with the seconds before it.\n"
     )
     yield _columns(found["rows"], HANDOVER_COLUMNS)
 
@@ -77,6 +78,8 @@ def join(found: Found) -> Section:
 
 def _columns(rows: Sequence[Found], titles: Mapping[str, str]) -> str:
     def cell(value: object) -> str:
+        if isinstance(value, list):
+            return spread(value)
         return f"{value:,.2f}" if isinstance(value, float) else str(value)
 
     titles = {name: title for name, title in titles.items() if any(name in row for row in rows)}

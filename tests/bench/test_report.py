@@ -55,7 +55,7 @@ def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
 
 
 def test_the_terminal_shows_the_rows_that_the_page_omits() -> None:
-    found, row = result(rounds(1), rounds(1)), f"| {ROWS['p8'].title} |"
+    found, row = result(rounds(1), rounds(1)), f"| {ROWS['http32-tls'].title} |"
 
     assert row in "\n".join(headline.tables(found))
     assert row not in "\n".join(headline.clients(found))
@@ -133,8 +133,7 @@ def test_the_loads_where_etcd_wins_are_named() -> None:
     rows["delay", "put"]["stores"] = {"shardkv": rounds(199, p99_ms=9.0), "etcd": rounds(200)}
 
     assert headline.etcd_wins(found).startswith(
-        f"**etcd is faster** with 32 gRPC connections (gets 0.45); {ROWS['delay'].title} "
-        "(p99 of puts). "
+        f"**etcd is faster** with 32 gRPC connections (gets); {ROWS['delay'].title} (p99 of puts). "
     )
 
 
@@ -149,6 +148,7 @@ def test_the_readme_gives_the_range_of_separate_runs() -> None:
 
     assert "| 32 processes | 900 to 1,200 | 2.0 to 3.0 | 900 to 1,200 | 2.0 to 3.0 |" in readme
     assert "takes 1.0 times as long as on etcd at the median, and 1.0 to 2.5 times at p99" in readme
+    assert "| 32 processes, TLS and a token | 900 to 1,200 | 2.0 to 3.0 |" in readme
     assert ROWS["p8"].title not in readme
     assert "| 2.50 [0.03, 3.00] |" in page
 

@@ -123,7 +123,14 @@ def test_the_page_shows_the_median_of_the_ratios_within_rounds() -> None:
 
 
 def test_the_readme_shows_the_medians_without_baselines() -> None:
-    assert "| Put | 2.00 | 3.00 |\n" in "\n".join(readme(result()))
+    found = result()
+    found["about"]["options"]["groups"] = [1, 4]
+    found["rows"].append({**found["rows"][1], "build": "default"})
+
+    text = "\n".join(readme(found))
+
+    assert "1 / 4 Raft groups" in text
+    assert text.endswith("| Default | 2.0 / 3.0 |\n| Compiled | 3.0 |\n")
 
 
 def test_the_page_reports_an_unreliable_or_incomplete_run() -> None:
