@@ -20,7 +20,7 @@ from typing import Final
 import shardkv
 from bench.measuring import save
 from raft.ports import LazyWrite
-from shardkv.group.server.key_index import KeyIndex
+from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.sync import Store
 
 HOT_KEYS: Final = 100_000

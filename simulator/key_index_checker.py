@@ -12,8 +12,8 @@ from typing import Final
 from raft.host.replica import Replica
 from raft.types import GroupId
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.key_index_budget import KeyIndexLimits
-from shardkv.group.server.key_index_pages import KEYS_END
+from shardkv.group.server.key_index.budget import KeyIndexLimits
+from shardkv.group.server.key_index.pages import KEYS_END
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix
 from simulator.observer import Observer
 

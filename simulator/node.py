@@ -33,7 +33,7 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
-from shardkv.group.server.key_index_budget import KeyIndexBudget
+from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.phases import Phase
 from shardkv.node.admin_service import AdminService

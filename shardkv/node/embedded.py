@@ -47,7 +47,7 @@ from shardkv.datadir.store_path import check_shard_range, check_shards
 from shardkv.datadir.store_path import directory_of as directory_of
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.key_index_budget import KeyIndexBudget
+from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.limits import SHARDS_DEFAULT
 from shardkv.node import promotion

@@ -7,10 +7,11 @@ import pytest
 from raft.host.host import CompactionConfig
 from raft.ports import Reader
 from shardkv.client.clerk import Clerk
-from shardkv.group.server import key_index, locks
+from shardkv.group.server import locks
 from shardkv.group.server.group_machine import GroupStateMachine
-from shardkv.group.server.key_index_pages import KeyPages
-from shardkv.group.server.key_index_scan import KeyScan
+from shardkv.group.server.key_index import index as key_index
+from shardkv.group.server.key_index.pages import KeyPages
+from shardkv.group.server.key_index.scan import KeyScan
 from shardkv.protocol.locks import QueueStatus
 from shardkv.routing import SlotRouting
 from simulator.cluster import SimCluster

@@ -37,7 +37,7 @@ from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.key_expiry import KeyExpirer
-from shardkv.group.server.key_index import KeyIndex
+from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine

@@ -45,7 +45,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         self.on_applied: Callable[[Rows, Index], None] | None = None
         """Called with each batch's rows and last index while watched (`change_feed.py`)."""
         self.on_writes: Callable[[Sequence[LazyWrite]], None] | None = None
-        """Called with each batch's writes while keys are indexed (`key_index.py`)."""
+        """Called with each batch's writes while keys are indexed (`key_index/`)."""
         self.on_reset: Callable[[], None] | None = None
         """Called when a snapshot replaces the rows, and when the replica stops."""
         self.on_chunks_applied: Callable[[float, int], object] | None = None

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from raft.host.group_commit import CONCURRENCY_MIN
 from raft.host.tracing import EntryTracer
 from raft.types import GroupId
-from shardkv.group.server.key_index_budget import KeyIndexBudget
+from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.protocol.kv import Frame
 

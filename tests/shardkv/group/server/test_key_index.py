@@ -16,10 +16,10 @@ from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.ports import Write
 from shardctrler.types import ShardId
-from shardkv.group.server.key_index import KeyIndex
-from shardkv.group.server.key_index_budget import KeyIndexBudget, KeyIndexLimits
-from shardkv.group.server.key_index_demand import Query
-from shardkv.group.server.key_index_pages import KEYS_END, KeyPages
+from shardkv.group.server.key_index.budget import KeyIndexBudget, KeyIndexLimits
+from shardkv.group.server.key_index.demand import Query
+from shardkv.group.server.key_index.index import KeyIndex
+from shardkv.group.server.key_index.pages import KEYS_END, KeyPages
 from shardkv.group.statemachine.rows import DATA, generation_prefix, record_key
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.routing import SlotRouting

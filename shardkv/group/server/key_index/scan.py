@@ -10,8 +10,8 @@ from typing import Final
 
 from raft.disk.stored_rows import stored_rows
 from raft.ports import Reader
-from shardkv.group.server.key_index_budget import KeyIndexBudget
-from shardkv.group.server.key_index_pages import update_sorted
+from shardkv.group.server.key_index.budget import KeyIndexBudget
+from shardkv.group.server.key_index.pages import update_sorted
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES
 from shardkv.limits import KIB
 

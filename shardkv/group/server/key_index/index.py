@@ -3,7 +3,7 @@
 Rows are stored by shard, so a listing must otherwise seek in every shard and skip its tombstones.
 
 **Invariant:** between applied batches, each range that the index covers holds exactly the keys of
-the data rows of the served shards. A range is added only when it is complete (`key_index_scan.py`).
+the data rows of the served shards. A range is added only when it is complete (`scan.py`).
 Every later change of those rows passes through `_on_writes`, whichever command made it. Garbage
 collection bypasses the log, but never touches a served shard (S8). The index is discarded when the
 served shards change, a snapshot is installed or the replica stops.
@@ -24,10 +24,10 @@ from raft.disk.range_heads import Range
 from raft.host.replica import Replica
 from raft.ports import LazyWrite
 from shardkv.group.server.group_machine import GroupStateMachine
-from shardkv.group.server.key_index_budget import KeyIndexBudget
-from shardkv.group.server.key_index_demand import HISTORY_MAX, Demand, Pattern, Query
-from shardkv.group.server.key_index_pages import KEYS_END, KeyPages
-from shardkv.group.server.key_index_scan import KeyScan
+from shardkv.group.server.key_index.budget import KeyIndexBudget
+from shardkv.group.server.key_index.demand import HISTORY_MAX, Demand, Pattern, Query
+from shardkv.group.server.key_index.pages import KEYS_END, KeyPages
+from shardkv.group.server.key_index.scan import KeyScan
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, GENERATIONS
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import KIB

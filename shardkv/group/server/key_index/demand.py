@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from shardkv.group.server.key_index_budget import KeyIndexLimits
+from shardkv.group.server.key_index.budget import KeyIndexLimits
 
 HISTORY_MAX: Final = 256
 """The number of recent ranges that are remembered."""
