@@ -1,7 +1,7 @@
 """Blocking listings whose first page is fetched on the calling thread.
 
-The thread sends one `list.compact` request to the leader of each group, and only then waits for the
-responses. A small listing ends there. The event loop fetches any further pages (`listing.py`).
+The thread sends `list.compact` requests that cover all groups (`leader_pages.py`). A small listing
+ends with their responses. The event loop fetches any further pages (`listing.py`).
 
 Invariant: **the first page covers every shard exactly once, or is not used at all.** The requests
 divide the shards among the groups by one configuration, and a `CompactPage` covers exactly the
@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
 from math import inf
-from operator import itemgetter
 from threading import get_ident
 from typing import Final, NamedTuple
 
@@ -26,7 +25,7 @@ from shardkv.client.blocking import LoopCaller, iterate_on_loop
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import check_session, positive_seconds, to_bytes
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.leader_pages import PagesUnavailable
+from shardkv.client.leader_pages import PagesUnavailable, PrefixUnavailable
 from shardkv.client.listing import (
     CALL_SECONDS,
     ListPage,
@@ -42,6 +41,7 @@ from shardkv.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.protocol.compact_lists import (
     CACHED_OPTIONS_MAX,
+    GROUPS_MAX,
     CompactPage,
     CompactRequest,
     PageOptions,
@@ -50,16 +50,16 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import are_ordinary, form_of
 from shardkv.protocol.lists import LIST_ROWS_MAX, ListEntry
 
-GROUPS_MAX: Final = 8
-"""Each request needs a connection, so the event loop runs the listings of more groups than this."""
 PAUSE_SECONDS: Final = 1.0
 """After a wasted attempt, listings use the event loop for this long.
 
-Its cause may persist, as with an overloaded or older node, and would double the nodes' work.
+Its cause may persist, as with an overloaded or older node, and would double the nodes' work. If the
+cause is in the listed keys, only the listings of that prefix pause.
 """
+PAUSED_PREFIXES_MAX: Final = 256
 
-FetchPages = Callable[[Sequence[CompactRequest], float], Sequence[CompactPage] | None]
-"""Returns the page of each request within a timeout, or None if it cannot send the requests.
+FetchPages = Callable[[CompactRequest, float], CompactPage | None]
+"""Returns the merged page of a request's groups within a timeout, or None if it can send nothing.
 
 It raises `PagesUnavailable` if it sent the requests but cannot use the responses.
 """
@@ -68,7 +68,7 @@ It raises `PagesUnavailable` if it sent the requests but cannot use the response
 class _FirstPage(NamedTuple):
     rows: Sequence[ListEntry]
     more: bool
-    has_forms: bool = False
+    has_forms: bool
     """Whether a key has the form of an internal one (`protocol/internal_keys.py`)."""
 
 
@@ -85,6 +85,7 @@ class BlockingLists:
         self._view, self._seconds = engine.shared.view, engine.resolve_timeout(None)
         self._loop_thread = get_ident()
         self._paused_until = -inf
+        self._prefix_paused_until: dict[bytes, float] = {}
 
     def list_page(
         self,
@@ -153,8 +154,8 @@ class BlockingLists:
         ):
             try:
                 page = self._first_page(selection, after, limit, how.values, seconds)
-            except PagesUnavailable:
-                self._paused_until = monotonic() + PAUSE_SECONDS
+            except PagesUnavailable as error:
+                self._pause(selection.scope, error)
                 how = how._replace(elapsed=min(monotonic() - started, seconds / 2))
         if page is None:
             return (), self._lists.rows(selection, after, limit, how)
@@ -168,6 +169,15 @@ class BlockingLists:
         remaining = None if limit is None else limit - len(rows)
         return rows, self._lists.rows(selection, page.rows[-1].key, remaining, how)
 
+    def _pause(self, prefix: bytes, cause: PagesUnavailable) -> None:
+        until = monotonic() + PAUSE_SECONDS
+        if isinstance(cause, PrefixUnavailable):
+            if len(self._prefix_paused_until) >= PAUSED_PREFIXES_MAX:
+                self._prefix_paused_until.clear()
+            self._prefix_paused_until[prefix] = until
+        else:
+            self._paused_until = until
+
     def _first_page(
         self,
         selection: Selection,
@@ -180,22 +190,21 @@ class BlockingLists:
         if view is None or routing is None:
             return None
         prefix, bounds = selection.scope, selection.bounds
+        if self._prefix_paused_until and monotonic() < self._prefix_paused_until.get(prefix, -inf):
+            return None
         pinned = pinned_shard(routing, prefix)
         groups = _page_options(view.config.number, view.config.shards, pinned, limit, values)
-        if len(groups) > GROUPS_MAX:
+        if len(groups) > GROUPS_MAX:  # Each group may need its own connection.
             return None
-        requests = [CompactRequest(options, prefix, after, bounds) for options in groups]
+        request = CompactRequest(groups[0], prefix, after, bounds, groups[1:])
         # Half of the time is reserved for another member, as on the event loop.
-        pages = self._fetch(requests, min(CALL_SECONDS, seconds / 2))
-        if pages is None:
+        page = self._fetch(request, min(CALL_SECONDS, seconds / 2))
+        if page is None:
             return None
-        merged = _merge(pages, bounds.reverse)
-        for page in pages:
-            if not are_ordinary(page.keys) and any(map(form_of, page.keys)):
-                if any(key.startswith(HIDDEN) for key in page.keys):
-                    raise PagesUnavailable  # Only the event loop skips the chunks of files.
-                merged = merged._replace(has_forms=True)
-        return merged
+        has_forms = not are_ordinary(page.keys) and any(map(form_of, page.keys))
+        if has_forms and any(key.startswith(HIDDEN) for key in page.keys):
+            raise PrefixUnavailable  # Only the event loop skips the chunks of files.
+        return _FirstPage(page.entries(), page.more, has_forms)
 
 
 @lru_cache(CACHED_OPTIONS_MAX)
@@ -226,16 +235,3 @@ def _page_options(
         )
         found.append(options)
     return tuple(found)
-
-
-def _merge(pages: Sequence[CompactPage], reverse: bool) -> _FirstPage:
-    """Merge the pages as far as the first one ends whose group has more rows."""
-    if len(pages) == 1:
-        return _FirstPage(pages[0].entries(), pages[0].more)
-    rows = [row for page in pages for row in page.entries()]
-    rows.sort(key=itemgetter(0), reverse=reverse)
-    ends = {page.keys[-1] for page in pages if page.more}
-    for count, row in enumerate(rows, 1):
-        if row.key in ends:
-            return _FirstPage(rows[:count], more=True)
-    return _FirstPage(rows, more=False)

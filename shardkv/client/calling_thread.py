@@ -469,7 +469,8 @@ class CallingThread:
     def _page_source(self) -> "FetchPages":
         from shardkv.client.leader_pages import LeaderPages
 
-        return LeaderPages(self._leaders, self._pool, self._is_replaced).fetch
+        rng = self._clerk._internals.engine.network.rng
+        return LeaderPages(self._leaders, self._pool, self._is_replaced, rng).fetch
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

@@ -1,15 +1,28 @@
-"""Sends the requests for the first page of a blocking listing (`blocking_lists.py`)."""
+"""Sends the requests for the first page of a blocking listing (`blocking_lists.py`).
+
+A listing of several groups takes one of two routes, which give the same guarantees:
+
+- *Separate:* each group's leader gets a request, and all are sent before a response is read.
+- *Combined:* the leader of one group gets a single request, and serves the other groups by follower
+  reads. Their read barriers share one message to each peer, so this costs much less.
+
+Combining does not suit large pages, distant nodes or a lagging follower. It is therefore used only
+after a listing that was small and quick, and is suspended when it has not paid off.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from math import inf
+from random import Random
+from typing import TYPE_CHECKING, Final
 
 from labrpc.clock import monotonic
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
+from shardkv.client.compact_pages import SMALL_PAGE_ROWS
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN, Leaders
 from shardkv.protocol.compact_lists import (
     LIST_COMPACT,
@@ -17,23 +30,39 @@ from shardkv.protocol.compact_lists import (
     CompactRequest,
     decode_compact_reply,
     encode_compact,
+    merge_pages,
 )
-from shardkv.protocol.kv import BadFrame
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import ListReply, ShardPage
+from shardkv.protocol.reads import ReadFailureReason, ReadRejection
+from shardkv.types import LOCKED
 
 if TYPE_CHECKING:
     from labrpc.grpc.client.blocking import BlockingConnection
     from labrpc.grpc.client.blocking_pool import BlockingPool
+
+QUICK_SECONDS: Final = 0.01
+SUSPENSION_FACTOR: Final = 20
+"""A slow or large combined request suspends combining for this many times its duration."""
+SUSPENSION_SECONDS: Final = 30.0
+"""A failed one suspends it for this long, because the node may lag in a group or not have it."""
+_CAUSED_BY_KEYS: Final = (LOCKED, ReadRejection(ReadFailureReason.REPLY_FULL))
 
 
 class PagesUnavailable(Exception):
     """The requests of an attempt were sent, but their responses cannot be used."""
 
 
+class PrefixUnavailable(PagesUnavailable):
+    """The cause is in the listed keys, such as a locked one, so other prefixes are not affected."""
+
+
 class LeaderPages:
-    """Fetches pages from the groups' leaders in parallel. Create it on the client's event loop.
+    """Fetches pages from the groups' leaders. Create it on the client's event loop.
 
     Args:
         is_replaced: Returns whether a leader that has been silent since a time has a successor.
+        rng: Spreads the combined requests of different clients over the nodes.
     """
 
     def __init__(
@@ -41,14 +70,46 @@ class LeaderPages:
         leaders: Leaders,
         pool: "BlockingPool",
         is_replaced: Callable[[GroupId, Address, float], bool],
+        rng: Random,
     ) -> None:
         self._leaders, self._pool, self._is_replaced = leaders, pool, is_replaced
         self._loop = asyncio.get_running_loop()
+        self._group_choice = rng.getrandbits(16)
+        # These only choose the route, so races between threads are harmless.
+        self._was_cheap = False
+        self._suspended_until = -inf
 
-    def fetch(
-        self, requests: Sequence[CompactRequest], seconds: float
-    ) -> Sequence[CompactPage] | None:
+    def fetch(self, request: CompactRequest, seconds: float) -> CompactPage | None:
         """See `blocking_lists.FetchPages`."""
+        if not request.others:
+            return self._fetch([request], seconds)
+        started = monotonic()
+        first, prefix, after, bounds, others = request
+        groups = [first, *others]
+        combines = self._was_cheap and started >= self._suspended_until
+        if combines:
+            first = groups.pop(self._group_choice % len(groups))
+            requests = [CompactRequest(first, prefix, after, bounds, tuple(groups))]
+        else:
+            requests = [CompactRequest(options, prefix, after, bounds) for options in groups]
+        try:
+            page = self._fetch(requests, seconds)
+        except PagesUnavailable as error:
+            if not combines or isinstance(error, PrefixUnavailable):
+                raise
+            now = monotonic()
+            self._suspended_until = now + SUSPENSION_SECONDS
+            if now - started > QUICK_SECONDS:
+                raise
+            return None  # The leaders may be able to serve the next listing, so do not pause.
+        if page is not None:
+            took = monotonic() - started
+            self._was_cheap = took <= QUICK_SECONDS and len(page.keys) <= SMALL_PAGE_ROWS
+            if combines and not self._was_cheap:
+                self._suspended_until = started + SUSPENSION_FACTOR * took
+        return page
+
+    def _fetch(self, requests: Sequence[CompactRequest], seconds: float) -> CompactPage | None:
         connections: list[BlockingConnection] = []
         try:
             for request in requests:
@@ -73,9 +134,10 @@ class LeaderPages:
         requests: Sequence[CompactRequest],
         connections: "list[BlockingConnection]",
         seconds: float,
-    ) -> Sequence[CompactPage]:
+    ) -> CompactPage:
         started = monotonic()
         pages: list[CompactPage] = []
+        declined_for_keys = 0
         try:
             for at, request in enumerate(requests):
                 gid, leader = request.options.gid, Address(connections[at].address)
@@ -85,20 +147,33 @@ class LeaderPages:
             # Every response is read, because a connection with an unread one cannot be reused.
             for at, request in enumerate(requests):
                 gid, leader = request.options.gid, Address(connections[at].address)
-                with suppress(Refused):  # The event loop will get the same error, and handle it.
-                    page = decode_compact_reply(connections[at].receive_reply())
-                    if isinstance(page, CompactPage):
-                        pages.append(page)
-                        if not page.is_leader:
-                            self._call_soon(self._leaders.forget, gid, leader)
+                try:
+                    reply = decode_compact_reply(connections[at].receive_reply())
+                except Refused:
+                    continue  # The event loop will get the same error, and handle it.
+                if isinstance(reply, CompactPage):
+                    pages.append(reply)
+                    if not reply.is_leader:
+                        self._call_soon(self._leaders.forget, gid, leader)
+                elif _is_caused_by_keys(reply):
+                    declined_for_keys += 1
         except (RpcError, BadFrame):
             if seconds >= LATE_SECONDS_MIN:  # A very short timeout says nothing about the node.
                 self._call_soon(self._leaders.forget, gid, leader)
                 self._call_soon(self._pool.drop_idle, leader)
-        if len(pages) < len(requests):
+        if len(pages) + declined_for_keys < len(requests):
             raise PagesUnavailable
-        return pages
+        if declined_for_keys:
+            raise PrefixUnavailable
+        return merge_pages(pages, requests[0].bounds.reverse)
 
     def _call_soon(self, function: Callable[..., None], *arguments: object) -> None:
         with suppress(RuntimeError):  # Another thread has closed the client and its event loop.
             self._loop.call_soon_threadsafe(function, *arguments)
+
+
+def _is_caused_by_keys(reply: ListReply) -> bool:
+    """Return whether only locked keys or large values kept a replica from reading every shard."""
+    return reply.status is Status.ANSWERED and all(
+        isinstance(part, ShardPage) or part in _CAUSED_BY_KEYS for part in reply.parts
+    )

@@ -9,7 +9,7 @@ write is applied at most once.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from sys import is_finalizing
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -111,15 +111,11 @@ class EmbeddedCalls(CallingThread):
     def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         return self._on_loop(self._begin, engine, pending, timeout)
 
-    def _read_pages(
-        self, requests: Sequence[CompactRequest], seconds: float
-    ) -> Sequence[CompactPage] | None:
+    def _read_pages(self, request: CompactRequest, seconds: float) -> CompactPage | None:
         if is_finalizing():
             return None
         self._yield_gil()
-        (request,) = requests  # An embedded store has one group.
-        page = self._reads.read_page(request)
-        return None if page is None else (page,)
+        return self._reads.read_page(request)  # An embedded store has one group.
 
     # On the event loop
 

@@ -1,7 +1,8 @@
 """Messages of the `list.compact` RPC, a cheaper form of `list` and `list.range`.
 
 =========  ============================================================================
-request    [format, options, prefix, after or nil, [start, end or nil, reverse] or nil]
+request    [format, options, prefix, after or nil, [start, end or nil, reverse] or nil],
+           optionally with a last field [options of another group, ...]
 options    the encoded message [format, gid, config number, stale, age_ms_max, values,
            rows_max, bytes_max, [shard, ...]]
 response   [format, whether more follow, whether this replica leads, [key, ...],
@@ -15,6 +16,10 @@ and again, so both sides cache their encoding.
 The page is that of `list` (`lists.py`), with the same guarantees. The short response means that the
 replica has read **every requested shard, and no other.** In any other case, such as a shard that
 has moved or a locked key, the replica sends the response of `list`, with a status for each shard.
+
+A *combined* request names several groups that have a replica on the node, and is always
+linearizable. The short response merges their pages, and tells whether the node leads the first
+group. If any group has no such page, its `list` response is sent alone.
 
 Nodes up to 0.7.0 reject the method with UNIMPLEMENTED.
 """
@@ -55,7 +60,9 @@ from shardkv.protocol.reads import AGE_MS_MAX
 LIST_COMPACT: Final = "list.compact"
 """The RPC method name."""
 OPTIONS_BYTES_MAX: Final = 4 * KIB
-REQUEST_BYTES_MAX: Final = OPTIONS_BYTES_MAX + 4 * BOUND_BYTES_MAX + KIB
+GROUPS_MAX: Final = 8
+"""The maximum number of groups in a combined request."""
+REQUEST_BYTES_MAX: Final = GROUPS_MAX * OPTIONS_BYTES_MAX + 4 * BOUND_BYTES_MAX + KIB
 CACHED_OPTIONS_MAX: Final = 128
 
 
@@ -87,15 +94,17 @@ class PageOptions(NamedTuple):
 
 
 class CompactRequest(NamedTuple):
-    """A request to one replica for a page. `bounds` has no delimiter."""
+    """A request to one node for a page. `bounds` has no delimiter."""
 
     options: PageOptions
     prefix: bytes
     after: bytes | None
     bounds: Bounds
+    others: tuple[PageOptions, ...] = ()
+    """The other groups of a combined request."""
 
     def expand(self) -> RangeFrame:
-        """Return the equivalent `list.range` request."""
+        """Return the equivalent `list.range` request to the first group."""
         cursors = [(shard, self.after, NO_POSITION) for shard in self.options.shards]
         page = self.options.frame(self.prefix, named_tuples(ShardCursor, cursors))
         return RangeFrame(page, self.bounds)
@@ -115,15 +124,38 @@ class CompactPage(NamedTuple):
         return named_tuples(ListEntry, zip(self.keys, self.versions, values, strict=False))
 
 
+def merge_pages(pages: Sequence[CompactPage], reverse: bool) -> CompactPage:
+    """Merge the pages of several groups, as far as the first one ends whose group has more rows."""
+    first = pages[0]
+    if len(pages) == 1:
+        return first
+    rows: list[tuple[bytes, int, bytes]] = []
+    ends: list[bytes] = []
+    for page in pages:
+        rows.extend(zip(page.keys, page.versions, page.values or repeat(b""), strict=False))
+        if page.more:
+            ends.append(page.keys[-1])
+    if not rows:
+        return first
+    rows.sort(reverse=reverse)
+    keys, versions, values = zip(*rows, strict=True)
+    count = min(map(keys.index, ends)) + 1 if ends else len(keys)
+    wanted = None if first.values is None else values[:count]
+    return CompactPage(bool(ends), first.is_leader, keys[:count], versions[:count], wanted)
+
+
 @lru_cache(CACHED_OPTIONS_MAX)
 def _encode_options(options: PageOptions) -> bytes:
     return pack((FORMAT, *options))
 
 
 def encode_compact(request: CompactRequest) -> bytes:
-    options, prefix, after, bounds = request
+    options, prefix, after, bounds, others = request
     narrowed = None if bounds == WHOLE_PREFIX else (bounds.start, bounds.end, bounds.reverse)
-    return pack((FORMAT, _encode_options(options), prefix, after, narrowed))
+    fields: list[object] = [FORMAT, _encode_options(options), prefix, after, narrowed]
+    if others:
+        fields.append(list(map(_encode_options, others)))
+    return pack(fields)
 
 
 def _check_distinct(options: PageOptions) -> None:
@@ -154,16 +186,32 @@ def decode_compact(body: bytes) -> CompactRequest:
     """Decode a request, or raise `BadFrame`."""
     if len(body) > REQUEST_BYTES_MAX:
         raise BadFrame(f"this message must be at most {REQUEST_BYTES_MAX} bytes, got {len(body)}")
-    options, prefix, after, bounds = unpack(body, 4)
+    options, prefix, after, bounds, *rest = unpack(body, 4, count_max=5)
     try:
+        first = _decode_options(octets("options", options, OPTIONS_BYTES_MAX))
         return CompactRequest(
-            _decode_options(octets("options", options, OPTIONS_BYTES_MAX)),
+            first,
             octets("prefix", prefix, KEY_BYTES_MAX),
             None if after is None else octets("after", after, KEY_BYTES_MAX),
             WHOLE_PREFIX if bounds is None else _decode_bounds(bounds),
+            _decode_others(first, rest[0]) if rest else (),
         )
     except InvalidArgument as error:
         raise BadFrame(str(error)) from None
+
+
+def _decode_others(first: PageOptions, field: Any) -> tuple[PageOptions, ...]:
+    if type(field) is not list or not 0 < len(field) < GROUPS_MAX:
+        raise BadFrame(f"a combined request must name 2 to {GROUPS_MAX} groups")
+    others: dict[GroupId, PageOptions] = {}
+    for encoded in field:
+        options = _decode_options(octets("options", encoded, OPTIONS_BYTES_MAX))
+        if options.gid == first.gid or options.gid in others:
+            raise BadFrame("a request must not name a group twice")
+        if first.stale or options.stale or options.values != first.values:
+            raise BadFrame("a combined request must be linearizable, with all values or none")
+        others[options.gid] = options
+    return tuple(others.values())
 
 
 def encode_compact_page(page: CompactPage) -> bytes:

@@ -14,11 +14,16 @@ import shardkv
 from labrpc.grpc.client import blocking_pool
 from labrpc.grpc.client.blocking import BlockingConnection
 from shardkv import Delete, Put
-from shardkv.client import blocking_lists
+from shardkv.client import blocking_lists, leader_pages
 from shardkv.client.clerk import Clerk
+from shardkv.protocol.kv import Status
+from shardkv.protocol.lists import ListReply, ShardPage, encode_list_reply
+from shardkv.protocol.reads import ReadFailureReason, ReadRejection
+from shardkv.types import LOCKED
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.processes import running, wait_for
+from tests.support.proxied_cluster import run_with_partitions
 from tests.support.thread_handoffs import hand_offs
 from tests.support.versions import RELEASE_0_7, version_of
 
@@ -96,12 +101,39 @@ def test_internal_rows_and_expired_keys_stay_hidden(kv):
         assert keys_of(kv, "{hidden", reverse=True, limit=1) == [b"{hidden}"]
 
 
-def test_the_chunks_of_files_stay_hidden(kv):
+def test_the_chunks_of_files_stay_hidden_and_slow_no_other_prefix(kv, monkeypatch):
     with kv.files.open("listed file", "wb") as file:
         file.write(bytes(20_000))
     warm(kv, "none/")
+    monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 3600)
     for _ in range(30):
         assert keys_of(kv, b"\xff\xffs") == []
+    warm(kv, "none/")
+
+
+def list_with_reply(kv, prefix, reply):
+    """List an empty prefix, while the calling thread receives `reply` to each request."""
+    receive = BlockingConnection.receive_reply
+
+    def replace(connection):
+        receive(connection)
+        return encode_list_reply(reply)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(blocking_lists, "PAUSE_SECONDS", 3600)
+        patch.setattr(BlockingConnection, "receive_reply", replace)
+        assert keys_of(kv, prefix) == []
+
+
+@pytest.mark.parametrize("part", [LOCKED, ReadRejection(ReadFailureReason.REPLY_FULL)])
+def test_a_locked_key_or_a_full_reply_pauses_only_its_prefix(cluster, part):
+    with shardkv.connect(cluster.endpoints) as kv:
+        warm(kv, "none/")
+        list_with_reply(
+            kv, "paused/", ListReply(Status.ANSWERED, parts=(ShardPage(1, False), part))
+        )
+        warm(kv, "none/")
+        assert hand_offs(lambda: keys_of(kv, "paused/"))
 
 
 def test_invalid_arguments_and_a_closed_store_raise_the_usual_errors(kv):
@@ -115,7 +147,8 @@ def test_invalid_arguments_and_a_closed_store_raise_the_usual_errors(kv):
         next(rows)
 
 
-def test_all_requests_are_sent_before_the_first_response_is_read(cluster, monkeypatch):
+def test_groups_are_asked_in_one_request_or_else_in_parallel(cluster, monkeypatch):
+    monkeypatch.setattr(leader_pages, "QUICK_SECONDS", 3600)
     steps = []
 
     def record(method):
@@ -129,8 +162,12 @@ def test_all_requests_are_sent_before_the_first_response_is_read(cluster, monkey
     record(BlockingConnection.receive_reply)
     with shardkv.connect(cluster.endpoints) as kv:
         warm(kv, "none/")
+        warm(kv, "none/")
+        assert steps[-3:] == ["receive_reply", "send_request", "receive_reply"]
 
-    assert steps[-4:] == ["send_request"] * 2 + ["receive_reply"] * 2
+        list_with_reply(kv, "none/", ListReply(Status.NO_SUCH_GROUP))
+        warm(kv, "none/")
+        assert steps[-4:] == ["send_request"] * 2 + ["receive_reply"] * 2
 
 
 @pytest.mark.release
@@ -186,14 +223,14 @@ class Counters:
 
     KEYS = tuple(b"app/%02d" % number for number in range(20))
 
-    def __init__(self, kv):
-        self.kv, self.stop = kv, Event()
+    def __init__(self, kv, writer=None):
+        self.kv, self.writer, self.stop = kv, writer or kv, Event()
         self.floor = self.listings = 0
         kv.put_many(dict.fromkeys(self.KEYS, "0"))
 
     def write(self):
         while not self.stop.wait(0.02):
-            self.kv.txn([], [Put(key, str(self.floor + 1)) for key in self.KEYS])
+            self.writer.txn([], [Put(key, str(self.floor + 1)) for key in self.KEYS])
             self.floor += 1
 
     def check(self):
@@ -211,6 +248,7 @@ class Counters:
 @pytest.mark.release
 def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(leader_pages, "SUSPENSION_SECONDS", 0.1)
     files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1", "localhost"])
     tls = variables(files)
     with running(tmp_path / "cluster", groups=2, settings=tls) as cluster:
@@ -243,6 +281,39 @@ def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_p
                 loop.result()
             assert counters.listings > 100
             warm(kv, "app/")
+
+
+@pytest.mark.release
+@pytest.mark.patches  # `proxied_node.py` patches the node's connections
+@pytest.mark.timeout(300)
+def test_listings_are_complete_and_current_during_partitions(tmp_path, monkeypatch):
+    monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(leader_pages, "SUSPENSION_SECONDS", 0.1)
+    monkeypatch.setattr(leader_pages, "SUSPENSION_FACTOR", 0)
+
+    def scenario(cluster, partitions):
+        # The writer has its own client, so that the readers do not learn of new leaders from it.
+        connect = partial(shardkv.connect, cluster.endpoints, timeout=60)
+        with connect() as kv, connect() as writer, ThreadPoolExecutor(3) as threads:
+            counters = Counters(kv, writer)
+            warm(kv, "app/")
+            loops = [threads.submit(f) for f in (counters.write, counters.check, counters.check)]
+
+            def has_reached(floor, listings):
+                has_failed = any(loop.done() for loop in loops)
+                return has_failed or (counters.floor >= floor and counters.listings >= listings)
+
+            try:
+                for _ in partitions:
+                    goal = partial(has_reached, counters.floor + 10, counters.listings + 50)
+                    wait_for(goal, "transactions and listings", 60)
+            finally:
+                counters.stop.set()
+            for loop in loops:
+                loop.result()
+            warm(kv, "app/")
+
+    run_with_partitions(tmp_path / "cluster", scenario)
 
 
 @pytest.mark.release

@@ -1,10 +1,10 @@
-"""Tests that blocking clients' locks stay exclusive and ordered, with TLS and a limited user."""
+"""Tests that blocking clients' locks stay exclusive and ordered under faults and upgrades."""
 
 import json
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -16,8 +16,10 @@ from tests.support import certs, lock_worker
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.lock_worker import NAMES, PREFIX, Hold
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
+from tests.support.proxied_cluster import run_with_partitions
 from tests.support.shared_stores import without_leftovers
 from tests.support.thread_handoffs import hand_offs
+from tests.support.versions import RELEASE_0_7, version_of
 
 HOLDS = 30
 """Locks that every running worker must hold during each fault, and again after it."""
@@ -145,6 +147,40 @@ def test_locks_are_exclusive_through_one_fault_of_each_kind(tmp_path: Path) -> N
 @pytest.mark.timeout(600)
 def test_locks_are_exclusive_through_repeated_faults(tmp_path: Path) -> None:
     run_with_faults(tmp_path, (*SHORT, "kill_worker") * 2)
+
+
+def check_through(cluster: Cluster, steps: Iterator[None]) -> None:
+    """Have the workers take locks before and after each step, and check their history."""
+    env = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
+    with ExitStack() as stack:
+        workers = Workers(stack, cluster.directory.parent, env)
+        workers.progress()
+        for _ in steps:
+            workers.progress()
+        check(workers.finish())
+
+
+@pytest.mark.release
+@pytest.mark.patches  # `proxied_node.py` patches the node's connections
+@pytest.mark.timeout(300)
+def test_locks_are_exclusive_during_partitions(tmp_path: Path) -> None:
+    run_with_partitions(tmp_path / "cluster", check_through)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_locks_are_exclusive_throughout_an_upgrade_from_0_7(tmp_path: Path) -> None:
+    def upgrade_each_node() -> Iterator[None]:
+        for name in cluster.nodes:
+            cluster.kill(name)
+            cluster.restart(name)
+            yield
+
+    version_of(RELEASE_0_7, tmp_path / "old")
+    settings = {"PYTHONPATH": str(tmp_path / "old")}
+    with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
+        del cluster.settings["PYTHONPATH"]
+        check_through(cluster, upgrade_each_node())
 
 
 @pytest.mark.release

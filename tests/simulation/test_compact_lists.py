@@ -9,9 +9,16 @@ import pytest
 
 from shardkv import OutcomeUnknown, Put, Unavailable
 from shardkv.client.compact_pages import OLDER_NODE_SECONDS
-from shardkv.group.server.compact_lists import read_indexed
+from shardkv.group.server.compact_lists import INDEXED_ROWS_MAX, read_indexed
 from shardkv.group.server.ranges import read_range
-from shardkv.protocol.compact_lists import LIST_COMPACT, CompactRequest, PageOptions
+from shardkv.protocol.compact_lists import (
+    LIST_COMPACT,
+    CompactPage,
+    CompactRequest,
+    PageOptions,
+    decode_compact_reply,
+    encode_compact,
+)
 from shardkv.protocol.lists import LIST, ShardPage
 from shardkv.protocol.ranges import Bounds
 from tests.support.seeds import some
@@ -126,6 +133,7 @@ def test_an_older_node_is_remembered_until_it_may_have_been_upgraded(monkeypatch
     run_scenario(scenario)
 
 
+@pytest.mark.smoke
 def test_a_leader_without_a_quorum_does_not_list_from_its_index():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
@@ -135,5 +143,66 @@ def test_a_leader_without_a_quorum_does_not_list_from_its_index():
 
         with pytest.raises(Unavailable):
             await keys_of(world, timeout=1)
+
+    run_scenario(scenario)
+
+
+async def list_combined(world, node, gids):
+    """Send one request for the prefix `w` in these groups, and return its decoded response."""
+    config = world.clerk._internals.config
+    groups = []
+    for gid in gids:
+        shards = tuple(shard for shard, owner in enumerate(config.shards) if owner == gid)
+        groups.append(PageOptions(gid, config.number, False, 0, True, 100, 10**6, shards))
+    request = CompactRequest(groups[0], b"w", None, Bounds(), tuple(groups[1:]))
+    transport = world.clerk._internals.engine.network.transport
+    body = await transport.call(node.address, LIST_COMPACT, encode_compact(request), timeout=5)
+    return decode_compact_reply(body)
+
+
+def test_a_combined_request_to_any_node_sees_every_acknowledged_write():
+    async def scenario(world):
+        rng, model = Random(1), {b"warm": b""}
+        for step in range(60):
+            key = b"w%d" % rng.randrange(20)
+            model[key] = b"%d" % step
+            await world.clerk.put(key, model[key])
+            node = rng.choice(list(world.cluster.nodes.values()))
+            page = await list_combined(world, node, rng.sample([1, 2, 3], 3))
+            assert [(row.key, row.value) for row in page.entries()] == sorted(model.items())
+
+    run_scenario(scenario, groups=3)
+
+
+@pytest.mark.smoke
+def test_a_combined_request_needs_the_read_barrier_of_every_group():
+    async def scenario(world):
+        node = world.node(1, leads=True)
+        assert isinstance(await list_combined(world, node, [1, 2]), CompactPage)
+        reads = node.assembly.service.groups[2].replica.reads
+        reads.in_flight[b"a round that gets no response"], reads._expire_at = [], float("inf")
+
+        assert isinstance(await list_combined(world, node, [1]), CompactPage)
+        assert not isinstance(await list_combined(world, node, [1, 2]), CompactPage)
+
+    run_scenario(scenario, groups=2)
+
+
+def test_only_a_small_listing_without_a_limit_counts_as_a_use_of_the_index(monkeypatch):
+    monkeypatch.setattr("simulator.node.KeyIndexChecker.on_wake", lambda *_: None)
+
+    async def scenario(world):
+        index = world.node(1, leads=True).assembly.service.groups[1].key_index
+        for _ in range(30):
+            await keys_of(world)
+            await asyncio.sleep(0.05)
+        assert index.hits > 0
+
+        await world.clerk.put_many({b"w%d" % n: b"" for n in range(INDEXED_ROWS_MAX)})
+        lookups = index.hits, index.misses
+        await keys_of(world)
+        index.release()
+        await keys_of(world)
+        assert (index.hits, index.misses) == lookups
 
     run_scenario(scenario)

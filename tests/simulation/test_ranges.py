@@ -182,8 +182,8 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
     upgraded: list[GroupServer] = []
 
     def unless_old(answer: Any) -> Any:
-        async def answer_if_upgraded(server: GroupServer, frame: Any, **more: Any) -> Any:
-            if server not in upgraded:
+        async def answer_if_upgraded(server: Any, frame: Any, **more: Any) -> Any:
+            if (server[0] if isinstance(server, list) else server) not in upgraded:
                 raise Refused("UNIMPLEMENTED", "unknown method")
             return await answer(server, frame, **more)
 

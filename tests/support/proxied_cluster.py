@@ -4,12 +4,13 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from labrpc.transport import Address
 from tests.support import proxied_node
-from tests.support.processes import ROOT, Cluster, environment
+from tests.support.processes import ROOT, Cluster, environment, run, running
 from tests.support.proxy import Links
 
 
@@ -42,3 +43,30 @@ def start(cluster: Cluster, name: str, *links: Links) -> None:
         )
     cluster.adopt(process)
     node.process, node.pid = process, process.pid
+
+
+def run_with_partitions(
+    directory: Path, scenario: Callable[[Cluster, Iterator[None]], None]
+) -> None:
+    """Run a blocking scenario on three nodes with two groups.
+
+    Each step of the scenario's iterator isolates the next node from its peers, or reconnects it.
+    Clients always reach every node.
+    """
+
+    def partitions(loop: asyncio.AbstractEventLoop, links: Links) -> Iterator[None]:
+        for isolated in cluster.nodes:
+            one, other = cluster.nodes.keys() - {isolated}
+            loop.call_soon_threadsafe(links.keep_only, (one, other))
+            yield
+            loop.call_soon_threadsafe(links.reconnect)
+            yield
+
+    async def main() -> None:
+        async with through_proxies(cluster) as links, cluster.status_poller() as poller:
+            await poller.wait_caught_up(60)
+            steps = partitions(asyncio.get_running_loop(), links)
+            await asyncio.to_thread(scenario, cluster, steps)
+
+    with running(directory, groups=2, settings={"SHARDKV_HEAL": "false"}) as cluster:
+        run(main(), 280)

@@ -16,40 +16,86 @@ from typing import Final
 from shardctrler.types import ShardId
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.ranges import read_range
-from shardkv.group.server.reads import SCAN_BYTES_MAX, wait_for_shards
+from shardkv.group.server.reads import (
+    SCAN_BYTES_MAX,
+    check_shards,
+    confirm_reads,
+    reject_shards,
+    wait_for_shards,
+)
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.group.statemachine.rows import row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import PAGE_BYTES_MAX
-from shardkv.protocol.compact_lists import CompactPage, CompactRequest, encode_compact_page
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ShardPage, encode_list_reply
+from shardkv.protocol.compact_lists import (
+    CompactPage,
+    CompactRequest,
+    encode_compact_page,
+    merge_pages,
+)
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
+from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 
 INDEXED_ROWS_MAX: Final = 200
 """A larger page is scanned, because a scan reads each further row faster than a lookup does."""
+_UNCONFIRMED: Final = ReadRejection(ReadFailureReason.UNCONFIRMED)
 
 
-async def serve_compact(server: GroupServer, request: CompactRequest) -> bytes:
-    """Return the encoded response of this replica."""
-    options = request.options
-    server.refresh_config(options.config_number)
-    rejection = await wait_for_shards(server, options.shards, options.stale, options.age_ms_max, ())
-    if rejection is not None:
-        return encode_list_reply(rejection)
-    page = read_indexed(server, request, server.replica.store.reader.get)
-    return _scan(server, request) if page is None else encode_compact_page(page)
+async def serve_compact(servers: list[GroupServer], request: CompactRequest) -> bytes:
+    """Return the encoded response, given this node's replica of each group in the request."""
+    first = request.options
+    groups = [first, *request.others]
+    if first.stale:  # Such a request has only one group.
+        servers[0].refresh_config(first.config_number)
+        rejection = await wait_for_shards(servers[0], first.shards, True, first.age_ms_max, ())
+        if rejection is not None:
+            return encode_list_reply(rejection)
+    else:
+        for at, server in enumerate(servers):
+            server.refresh_config(groups[at].config_number)
+            check_shards(server, groups[at].shards)
+            if server.incoming:
+                await server.incoming.wait(groups[at].shards)
+        if not await confirm_reads(servers):
+            return encode_list_reply(reject_shards(servers[0], first.shards, _UNCONFIRMED))
+
+    pages: list[CompactPage] = []
+    for at, server in enumerate(servers):
+        if at > 0:
+            request = CompactRequest(groups[at], request.prefix, request.after, request.bounds)
+        indexed = read_indexed(server, request, server.replica.store.reader.get)
+        page = _scan(server, request) if indexed is None else indexed
+        if isinstance(page, ListReply):
+            return encode_list_reply(page)
+        pages.append(page)
+    return encode_compact_page(merge_pages(pages, request.bounds.reverse))
 
 
-def _scan(server: GroupServer, request: CompactRequest) -> bytes:
+def _scan(server: GroupServer, request: CompactRequest) -> CompactPage | ListReply:
     reply = read_range(server, request.expand())
     more = False
     for part in reply.parts:
         if not isinstance(part, ShardPage):
-            return encode_list_reply(reply)
+            return reply
         more = more or part.more
+    is_small = request.after is None and not more and len(reply.rows) <= INDEXED_ROWS_MAX
+    if is_small and request.options.rows_max > INDEXED_ROWS_MAX:
+        # Only now is it known that an index would help, so `read_indexed` has recorded no miss.
+        start, end = _key_range(request)
+        server.key_index.keys(start, end, request.bounds.reverse, INDEXED_ROWS_MAX + 1)
     keys, versions, values = zip(*reply.rows, strict=True) if reply.rows else ((), (), ())
     wanted = values if request.options.values else None
-    return encode_compact_page(CompactPage(more, server.rsm.is_leader, keys, versions, wanted))
+    return CompactPage(more, server.rsm.is_leader, keys, versions, wanted)
+
+
+def _key_range(request: CompactRequest) -> tuple[bytes, bytes | None]:
+    start, end = request.prefix, prefix_end(request.prefix)
+    if request.after is None and request.bounds == WHOLE_PREFIX:
+        return start, end
+    # Permissions rely on the range staying within the prefix.
+    narrowed = request.bounds.after_cursor(request.after).intersect(start, end)
+    return narrowed.start, narrowed.end
 
 
 def read_indexed(
@@ -62,20 +108,19 @@ def read_indexed(
     Args:
         get: Returns the row with a row key.
     """
-    options, prefix, after, bounds = request
+    options = request.options
     may_be_large = options.rows_max > INDEXED_ROWS_MAX
-    if may_be_large and after is not None:
+    if may_be_large and request.after is not None:
         return None  # A long scan must not cause an index to be built.
-    start, end = prefix, prefix_end(prefix)
-    if after is not None or bounds != WHOLE_PREFIX:
-        # Permissions rely on the range staying within the prefix.
-        narrowed = bounds.after_cursor(after).intersect(start, end)
-        start, end = narrowed.start, narrowed.end
+    start, end = _key_range(request)
     if not _is_readable(server.machine, options.shards, start, end):
         return None
     rows_max = min(options.rows_max, INDEXED_ROWS_MAX)
-    keys = server.key_index.keys(start, end, bounds.reverse, rows_max + 1)
-    if keys is None or (may_be_large and len(keys) > rows_max):
+    if may_be_large:
+        keys = server.key_index.all_keys(start, end, request.bounds.reverse, rows_max)
+    else:
+        keys = server.key_index.keys(start, end, request.bounds.reverse, rows_max + 1)
+    if keys is None:
         return None
 
     held, routing = server.machine.shards, server.routing

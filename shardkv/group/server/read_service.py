@@ -125,11 +125,16 @@ class ReadService:
     async def list_compact(self, body: bytes) -> bytes:
         """Serve a compact request for a page."""
         request = decode_or_refuse(decode_compact, body)
-        server = self._service.groups.get(request.options.gid)
-        if server is None:
-            return encode_list_reply(ListReply(Status.NO_SUCH_GROUP))
-        answer = partial(serve_compact, server, request)
-        return await self._run_admitted(len(request.options.shards), answer, _LIST_BUSY)
+        servers: list[GroupServer] = []
+        shards = 0
+        for options in (request.options, *request.others):
+            server = self._service.groups.get(options.gid)
+            if server is None:
+                return encode_list_reply(ListReply(Status.NO_SUCH_GROUP))
+            servers.append(server)
+            shards += len(options.shards)
+        answer = partial(serve_compact, servers, request)
+        return await self._run_admitted(shards, answer, _LIST_BUSY)
 
     async def list_range(self, body: bytes, *, flags_prefixes: bool = False) -> bytes:
         """Serve a request for a page of a range."""

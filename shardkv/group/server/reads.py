@@ -200,16 +200,48 @@ async def wait_for_shards(
     positions: Sequence[tuple[ShardId, ShardPosition]],
 ) -> ListReply | None:
     """Like `wait_until_listable`, for any form of request."""
-    machine = server.machine
-    if max(shards) >= machine.nshards:
-        raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
+    check_shards(server, shards)
     if server.incoming:
         await server.incoming.wait(shards)
     refusal = await ReplicaReads(server).wait_until_readable(stale, age_ms_max, positions)
-    if refusal is None:
-        return None
-    applied = server.replica.applied
-    return ListReply(Status.ANSWERED, machine.config_number, applied, (refusal,) * len(shards))
+    return None if refusal is None else reject_shards(server, shards, refusal)
+
+
+def check_shards(server: GroupServer, shards: Sequence[ShardId]) -> None:
+    """Raise `BadFrame` unless the cluster has all of these shards."""
+    nshards = server.machine.nshards
+    if max(shards) >= nshards:
+        raise BadFrame(f"shard out of range: this cluster has shards 0 to {nshards - 1}")
+
+
+def reject_shards(
+    server: GroupServer, shards: Sequence[ShardId], refusal: ReadRejection
+) -> ListReply:
+    """Return a response that rejects each of these shards."""
+    number, applied = server.machine.config_number, server.replica.applied
+    return ListReply(Status.ANSWERED, number, applied, (refusal,) * len(shards))
+
+
+async def confirm_reads(servers: Sequence[GroupServer]) -> bool:
+    """Wait for a read barrier on each replica, and return whether all may serve a read now.
+
+    The barriers start in one event loop iteration, so their messages to each peer travel together.
+    """
+    barriers = [server.replica.read_barrier() for server in servers]
+    try:
+        if len(servers) == 1 and servers[0].rsm.is_leader:
+            await barriers[0]  # As for a get, it needs no timer: an isolated leader steps down.
+        else:
+            async with asyncio.timeout(BARRIER_SECONDS):
+                for barrier in barriers:
+                    await barrier
+    except (RaftError, TimeoutError):  # no leader confirmed a read index
+        return False
+    finally:
+        for barrier in barriers:
+            barrier.cancel()  # This also marks its exception as retrieved.
+    # A stopped replica may have applied only part of an entry.
+    return all(server.rsm.stop_reason is None for server in servers)
 
 
 def served_spans(

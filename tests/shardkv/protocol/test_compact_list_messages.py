@@ -4,6 +4,7 @@ import pytest
 
 from shardkv.limits import KEY_BYTES_MAX, SHARDS_MAX
 from shardkv.protocol.compact_lists import (
+    GROUPS_MAX,
     CompactPage,
     CompactRequest,
     PageOptions,
@@ -11,6 +12,7 @@ from shardkv.protocol.compact_lists import (
     decode_compact_reply,
     encode_compact,
     encode_compact_page,
+    merge_pages,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, pack
 from shardkv.protocol.lists import ListReply, encode_list_reply
@@ -32,7 +34,8 @@ def test_the_wire_format_is_stable():
 def test_the_largest_request_is_accepted():
     key, bound = bytes(KEY_BYTES_MAX), bytes(BOUND_BYTES_MAX)
     options = OPTIONS._replace(shards=tuple(range(SHARDS_MAX)))
-    request = CompactRequest(options, key, key, Bounds(bound, bound))
+    others = tuple(options._replace(gid=10 + n) for n in range(GROUPS_MAX - 1))
+    request = CompactRequest(options, key, key, Bounds(bound, bound), others)
 
     assert decode_compact(encode_compact(request)) == request
 
@@ -55,7 +58,7 @@ def test_a_response_of_list_is_never_taken_for_a_page(status):
     ],
 )
 def test_an_invalid_request_is_rejected(fields):
-    options, prefix, after, bounds = REQUEST._replace(**fields)
+    options, prefix, after, bounds, _ = REQUEST._replace(**fields)
     with pytest.raises(BadFrame):
         decode_compact(pack((FORMAT, pack((FORMAT, *options)), prefix, after, bounds[:3])))
 
@@ -74,3 +77,29 @@ def test_an_invalid_request_is_rejected(fields):
 def test_an_invalid_page_is_rejected(fields):
     with pytest.raises(BadFrame):
         decode_compact_reply(pack((FORMAT, *PAGE._replace(**fields))))
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [
+        [{}, {}],
+        [{}, {"gid": 3}, {"gid": 3}],
+        [{"stale": True}, {"gid": 3}],
+        [{}, {"gid": 3, "stale": True}],
+        [{}, {"gid": 3, "values": False}],
+        [{"gid": 1 + n} for n in range(GROUPS_MAX + 1)],
+    ],
+)
+def test_an_invalid_combination_of_groups_is_rejected(groups):
+    first, *others = (OPTIONS._replace(**fields) for fields in groups)
+    with pytest.raises(BadFrame):
+        decode_compact(encode_compact(REQUEST._replace(options=first, others=others)))
+
+
+def test_a_merged_page_ends_where_a_group_has_more_rows():
+    partial = CompactPage(True, True, [b"b"], [2], None)
+    complete = CompactPage(False, False, [b"a", b"c"], [1, 3], None)
+
+    merged = merge_pages([partial, complete], reverse=False)
+
+    assert merged == CompactPage(True, True, (b"a", b"b"), (1, 2), None)

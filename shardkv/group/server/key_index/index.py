@@ -44,7 +44,7 @@ _SHARD_ROWS_START: Final = GENERATIONS[0]
 
 
 class KeyIndex:
-    """The key index of one replica. Only `keys` may be called outside the event loop."""
+    """The key index of one replica. Other threads may call only `keys` and `all_keys`."""
 
     def __init__(
         self,
@@ -110,6 +110,23 @@ class KeyIndex:
             with suppress(RuntimeError):  # The loop is closed, so no index is needed.
                 self._loop.call_soon_threadsafe(self._handle_misses)
         return None
+
+    def all_keys(
+        self, start: bytes, end: bytes | None, reverse: bool, count_max: int
+    ) -> list[bytes] | None:
+        """Like `keys`, but also return None if the range has more than `count_max` keys.
+
+        None counts as neither a hit nor a miss, so a large range never builds or retains an index.
+        """
+        if end is None or end > KEYS_END:
+            end = KEYS_END
+        if start >= end:
+            return []
+        found = self.pages.keys(start, end, reverse, count_max + 1)
+        if found is None or len(found) > count_max:
+            return None
+        self.hits += 1
+        return found
 
     # Building
 
