@@ -147,6 +147,19 @@ def test_a_leader_without_a_quorum_does_not_list_from_its_index():
     run_scenario(scenario)
 
 
+@pytest.mark.smoke
+def test_the_index_does_not_answer_for_a_shard_of_another_group():
+    async def scenario(world):
+        server = world.node(1, leads=True).assembly.service.groups[1]
+        await world.until(lambda: server.key_index.keys(b"w", b"x", False, 9) is not None)
+        options = PageOptions(1, 0, False, 0, False, 8, 100, tuple(range(server.machine.nshards)))
+        request = CompactRequest(options, b"w", None, Bounds())
+
+        assert compare_with_a_scan(server, request) == "locked or moved"
+
+    run_scenario(scenario, groups=2)
+
+
 async def list_combined(world, node, gids):
     """Send one request for the prefix `w` in these groups, and return its decoded response."""
     config = world.clerk._internals.config

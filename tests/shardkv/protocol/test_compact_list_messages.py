@@ -93,7 +93,7 @@ def test_an_invalid_page_is_rejected(fields):
 def test_an_invalid_combination_of_groups_is_rejected(groups):
     first, *others = (OPTIONS._replace(**fields) for fields in groups)
     with pytest.raises(BadFrame):
-        decode_compact(encode_compact(REQUEST._replace(options=first, others=others)))
+        decode_compact(encode_compact(REQUEST._replace(options=first, others=tuple(others))))
 
 
 def test_a_merged_page_ends_where_a_group_has_more_rows():

@@ -171,6 +171,7 @@ def test_a_held_lock_has_its_value_and_rejects_its_own_thread(client: Client) ->
             held.check()
 
 
+@pytest.mark.smoke
 def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
     with ThreadPoolExecutor(3) as threads:
         with client.lock():
@@ -217,6 +218,7 @@ def test_the_shortest_ttl_is_renewed_and_an_idle_client_has_no_timer(client: Cli
 
 
 @pytest.mark.parametrize("notice", ["exit", "write", "renewal"])
+@pytest.mark.smoke("exit", "renewal")
 def test_a_claim_that_was_overwritten_is_lost_and_spared(client: Client, notice: str) -> None:
     with pytest.raises(LockLost), client.lock() as held:
         (key,) = client.claims()

@@ -110,6 +110,7 @@ def random_query(rng: Random) -> Query:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke("2")
 @pytest.mark.parametrize("seed", range(18))
 @in_virtual_time
 async def test_results_equal_the_model_within_one_memory_limit(seed: int) -> None:
