@@ -17,7 +17,7 @@ import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from pytest_shardkv import NO_FAULTS
-from tests.support import strict
+from tests.support import file_durations, strict
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
 from tests.support.tiers import (
@@ -84,6 +84,7 @@ def collect_old_garbage(pytestconfig: pytest.Config) -> None:
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(strict)
+    pluginmanager.register(file_durations)
 
 
 @pytest.hookimpl(trylast=True)  # The terminal reporter must exist first.

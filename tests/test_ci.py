@@ -3,9 +3,11 @@
 import re
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.support import file_durations
 from tests.support.makefiles import ROOT, makefile_text
 from tools.checks import checkout, record
 from tools.checks.__main__ import main
@@ -201,6 +203,39 @@ def test_every_ci_target_belongs_to_a_suite_and_every_suite_exists() -> None:
 
     assert {name for name in targets if re.fullmatch(r"ci-\w+|\w+-tests", name)} <= used <= targets
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_exactly_one_suite_runs_the_release_tests_of_each_file() -> None:
+    files = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
+    selected = []
+    for suite in RELEASE:
+        if suite.command.startswith("make release-tests"):
+            paths = tuple(re.findall(r" (tests/[\w/.]*)", suite.command))
+            ignored = tuple(re.findall(r"--ignore=([\w/.]*)", suite.command))
+            selected += [
+                file for file in files if file.startswith(paths) and not file.startswith(ignored)
+            ]
+
+    assert sorted(selected) == sorted(files)
+
+
+def test_the_duration_of_a_file_includes_all_cases_fixtures_and_failures() -> None:
+    def report(test: str, seconds: float) -> pytest.TestReport:
+        return pytest.TestReport(test, ("", 0, ""), {}, "passed", None, "call", duration=seconds)
+
+    stats = {
+        "passed": [report("a.py::one", 6), report("b.py::one", 3), report("c.py::one", 1)],
+        "failed": [report("b.py::two[::1]", 2)],
+        "": [report("b.py::two[2]", 2)],  # Pytest lists setups and teardowns here.
+        "deselected": [object()],
+    }
+    lines = []
+    terminal = SimpleNamespace(stats=stats, section=lines.append, line=lines.append)
+
+    file_durations.pytest_terminal_summary(terminal, SimpleNamespace(getoption=lambda _: 2))
+
+    assert " 14 s " in lines[0]
+    assert lines[1:] == ["   7.0 s  b.py (4.0 s in two)", "   6.0 s  a.py (6.0 s in one)"]
 
 
 FIRST_ON_NODE_24 = {

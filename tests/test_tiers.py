@@ -42,32 +42,63 @@ def test_evenly_spaced_cases_stay_quick_and_the_others_become_slow(
     assert slow == [n for n in range(1, 8) if n not in quick]
 
 
+class Case:
+    """The part of a pytest item that `mark_gate_cases` uses."""
+
+    def __init__(self, nodeid: str, *markers: str, **parameters: object) -> None:
+        self.nodeid = nodeid
+        self.markers = set(markers)
+        self.callspec = SimpleNamespace(params=parameters)
+
+    def add_marker(self, name: str) -> None:
+        self.markers.add(name)
+
+    def get_closest_marker(self, name: str) -> bool:
+        return name in self.markers
+
+
 @pytest.mark.parametrize(
-    ("parameter", "quick", "gate"),
+    ("directory", "parameter", "quick", "gate"),
     [
-        ("seed", 0, "0a 1a 0b 1b"),
-        ("seed", 1, "1a 1b"),
-        ("first_seed", 2, "2a 2b"),
-        ("size", 1, "1a 2a 3a 1b 2b 3b"),
-        ("exhaustive", 0, "0a 1a"),
+        ("raft", "seed", "", "0a 0b"),
+        ("raft", "seed", "1a", "1b"),
+        ("raft", "first_seed", "0a 0b", ""),
+        ("raft", "size", "0a 0b", "1a 2a 1b 2b"),
+        ("raft", "exhaustive", "", "0a"),
+        ("raft", "exhaustive", "2b", ""),
+        ("simulation", "seed", "", "0a"),
+        ("simulation", "seed", "1a", ""),
+        ("simulation", "size", "", ""),
+        ("simulation", "exhaustive", "", "0a"),
     ],
 )
-def test_the_gate_runs_every_release_case_except_additional_seeds(
-    request: pytest.FixtureRequest, parameter: str, quick: int, gate: str
+def test_the_gate_adds_release_cases_of_at_most_one_seed(
+    directory: str, parameter: str, quick: str, gate: str
 ) -> None:
+    file = f"tests/{directory}/test_a.py"
     cases = {}
     for variant in "ab":
-        for number in range(4):
+        for number in range(3):
             name = f"{number}{variant}"
-            case = cases[name] = pytest.Function.from_parent(
-                request.node.parent, name=f"test[{name}]", callobj=lambda: None
-            )
-            case.callspec = SimpleNamespace(params={parameter: number, "variant": variant})
+            tier = "quick" if name in quick.split() else "release"
+            cases[name] = Case(f"{file}::test[{name}]", tier, **{parameter: number})
             if parameter == "exhaustive":
-                case.add_marker("exhaustive")
-            if number >= quick:
-                case.add_marker("release")
+                cases[name].add_marker("exhaustive")
 
-    mark_gate_cases(cases.values())
+    mark_gate_cases([Case(f"{file}::test_other", "slow"), *cases.values()])
 
-    assert [name for name, case in cases.items() if case.get_closest_marker("gate")] == gate.split()
+    assert [name for name, case in cases.items() if "gate" in case.markers] == gate.split()
+
+
+@pytest.mark.parametrize(
+    ("last", "gate"), [("release", [1]), ("release gate", [2]), ("release quick", []), ("slow", [])]
+)
+def test_every_file_keeps_a_case_in_the_gate(last: str, gate: list[int]) -> None:
+    cases = [
+        Case(f"tests/labs/test_a.py::test_{number}", *markers.split())
+        for number, markers in enumerate(["real", "release", last])
+    ]
+
+    mark_gate_cases(cases)
+
+    assert [number for number, case in enumerate(cases) if "gate" in case.markers] == gate

@@ -23,7 +23,7 @@ release-status:  ## show the commit on which each release suite last passed; fai
 	@.ci/run status
 
 RELEASE_TESTS := $(call INTERRUPT_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \
-	--hypothesis-profile=ci -o cache_dir=$(VENV)/release-cache
+	--hypothesis-profile=ci --slowest-files=40 -o cache_dir=$(VENV)/release-cache
 # These libraries (400 MB) are needed only by the tests of `shardkv://` paths.
 FRAMES := 'pandas>=2.2' 'pyarrow>=17' 'dask[dataframe]>=2024.8' 'zarr>=3'
 $(VENV)/.frames: $(DEV_STAMP)

@@ -74,6 +74,7 @@ def test_a_failed_step_is_recorded_and_the_later_steps_still_run(tmp_path, monke
     assert report.published() == published
 
 
+@pytest.mark.gate
 def test_an_interrupt_ends_the_run_and_keeps_the_finished_steps(tmp_path, monkeypatch):
     def interrupt(experiment):
         os.kill(experiment._deployment.loader.pid, signal.SIGTERM)

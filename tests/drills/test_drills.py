@@ -9,6 +9,7 @@ import pytest
 from tests.drills.runner import simulate
 from tests.drills.scenario import Scenario, generate
 from tests.scorecard.drills import MUTATIONS, Mutation
+from tests.support.seeds import some
 
 PLANS = {path.stem: path for path in sorted(Path(__file__).with_name("plans").glob("*.plan"))}
 QUICK_PLANS = {mutation.plan for mutation in MUTATIONS}
@@ -24,7 +25,7 @@ def test_a_stored_drill_ends_with_the_right_data(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2, 3, *map(slow, range(4, 41))])
+@pytest.mark.parametrize("seed", some(range(1, 41), quick=10))
 def test_a_generated_drill_ends_with_the_right_data(seed: int) -> None:
     result = simulate(generate(seed))
 

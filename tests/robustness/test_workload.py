@@ -11,7 +11,7 @@ pytestmark = pytest.mark.patches
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 41), quick=5))
+@pytest.mark.parametrize("seed", some(range(1, 41), quick=3))
 def test_every_outcome_agrees_with_the_model(seed: int) -> None:
     result = run_seed(seed)
 

@@ -106,6 +106,7 @@ def _tier(interface, form):
     return [pytest.mark.slow] * (form is table.HOME)  # The segments' selections include most.
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("interface", "form"),

@@ -8,6 +8,7 @@ from tests.scorecard.signals import MUTATIONS, Mutation
 from tests.signals.cases import CASES, MORE_CASES
 from tests.signals.runner import simulate
 from tests.signals.scenario import generate
+from tests.support.seeds import some
 
 slow = partial(pytest.param, marks=pytest.mark.slow)
 
@@ -20,7 +21,7 @@ def test_signals_of_a_scripted_cluster_are_true(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 3, *map(slow, range(4, 40))])
+@pytest.mark.parametrize("seed", some(range(2, 40), quick=8))
 def test_signals_of_a_generated_cluster_are_true(seed: int) -> None:
     result = simulate(generate(seed))
 

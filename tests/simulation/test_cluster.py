@@ -127,6 +127,7 @@ def test_a_leader_cut_off_from_its_group_answers_no_stale_read(seed: int) -> Non
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
     """H2: the trace and history are byte-identical, regardless of string hash randomization."""
     said = []
@@ -191,6 +192,7 @@ def test_retry_with_new_sequence_number_is_caught(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     async def at_once(rsm: GroupStateMachine) -> None:
         return

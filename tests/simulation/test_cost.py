@@ -12,6 +12,7 @@ from tests.support.calls import ROOT
 
 
 @pytest.mark.release
+@pytest.mark.gate
 @pytest.mark.timeout(300)
 def test_costs_match_the_ledger(tmp_path: Path) -> None:
     """A new process is unaffected by the caches, patches and tracers of this one.

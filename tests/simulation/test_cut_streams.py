@@ -63,7 +63,7 @@ def cases():
                 continue  # Messages expire after 30 s, which `docs/watches.md` lists as a limit.
             if cut is permission_loss and name in (*WITH_SIBLINGS, "http GET /events"):
                 continue
-            tier = pytest.mark.slow if cut in (shutdown, revocation) else pytest.mark.release
+            tier = pytest.mark.slow if cut is shutdown else pytest.mark.release
             marks = () if (name, cut) in QUICK else tier
             yield pytest.param(name, cut, id=f"{name}-{cut.__name__}", marks=marks)
 
@@ -85,7 +85,6 @@ def read(trial, stream):
 
 
 @pytest.mark.parametrize(("name", "cut"), list(cases()))
-@pytest.mark.exhaustive
 def test_stream_that_is_cut_at_any_step_fails_or_is_complete(world, name, cut):
     stream = STREAMS[name]
     complete = read(Trial(world), stream)

@@ -48,6 +48,7 @@ def printed() -> set[str]:
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_printed_and_defined_invariant_ids_match() -> None:
     assert len(printed()) > 45
     assert printed() | BY_TESTS == set(INVARIANTS)

@@ -53,6 +53,7 @@ def _long_overload(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_store_recovers_after_overload() -> None:
     outcome, _ = play("overload", ONE_ENTRY_AT_A_TIME)
 

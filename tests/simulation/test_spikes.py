@@ -25,15 +25,13 @@ SHORT = [
     ("bulk", 2, 1),
     ("transaction-faults", 3, 1),
 ]
-# The gate runs only the first of these, which is the load that the targets describe.
 FULL = [
     pytest.param(name, SPIKE_SECONDS, seed, marks=pytest.mark.release)
     for seed in (1, 2)
-    for name in sorted(LOADS, key=lambda name: name != "puts")
+    for name in LOADS
 ]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "seconds", "seed"), SHORT + FULL)
 def test_cluster_meets_its_targets_during_a_spike(name: str, seconds: float, seed: int) -> None:
     print(f"replay: python -m simulator.spikes {name} --seconds {seconds:g} --seed {seed}")

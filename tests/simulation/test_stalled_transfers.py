@@ -71,6 +71,7 @@ def fill_disks(cluster: SimCluster, nodes: list[str]) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -109,7 +109,7 @@ async def happen(cluster: SimCluster, rng: Random, controller: object, away: lis
 
 @pytest.mark.smoke("0")
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(8), 4))
+@pytest.mark.parametrize("seed", some(range(8)))
 def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(f"bounds/{seed}")
     draw(rng, monkeypatch)

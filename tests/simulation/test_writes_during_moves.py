@@ -24,6 +24,7 @@ from shardkv.routing import SlotRouting
 from shardkv.transactions import Add
 from shardkv.types import Append, Delete, Put
 from simulator.cluster import SimCluster
+from tests.support.seeds import some
 
 SHARDS = 4
 shard_of = SlotRouting(SHARDS)
@@ -178,7 +179,7 @@ def test_every_kind_of_write_survives_a_move(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(ROUNDS - 1))
+@pytest.mark.parametrize("number", some(range(ROUNDS - 1), quick=2))
 @pytest.mark.parametrize("gid", [SOURCE, DESTINATION], ids=["source", "destination"])
 def test_every_kind_of_write_survives_a_move_with_a_failover(gid, number, monkeypatch):
     run(move_while_writing(monkeypatch, (gid, number)))

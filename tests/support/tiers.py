@@ -8,7 +8,8 @@ import pytest
 
 TIERS = ("slow", "release", "real")
 SEED_PARAMETERS = ("seed", "seeds", "first_seed")
-GATE_SEEDS = 2
+SAMPLED = ("tests/simulation/", "tests/labs/", "tests/bench/")
+"""The directories whose `release` tests cost so much that the gate runs only a sample."""
 MODULE_TIER = re.compile(rf"(?m)^pytestmark = \[?\s*pytest\.mark\.({'|'.join(TIERS)})\b")
 
 
@@ -49,22 +50,42 @@ def mark_quick_cases(items: Iterable[pytest.Item]) -> None:
 
 
 def mark_gate_cases(items: Iterable[pytest.Item]) -> None:
-    """Mark the `release` cases that the gate runs: all but those of a test's additional seeds.
+    """Mark the `release` cases that the gate runs, in addition to those with a `gate` marker.
 
-    The seeds of quicker tiers count toward `GATE_SEEDS`, but every test keeps one `release` seed.
-    Each case of an `exhaustive` test counts as a seed.
+    A file of which the gate would run nothing keeps its first case.
     """
-    seeds: defaultdict[str, list[object]] = defaultdict(list)
-    first_release_seed: dict[str, object] = {}
+    files: defaultdict[str, list[pytest.Item]] = defaultdict(list)
+    tests: defaultdict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
-        test = item.nodeid.partition("[")[0]
-        parameters = item.callspec.params if hasattr(item, "callspec") else {}
-        seed = [parameters.get(name) for name in SEED_PARAMETERS]
-        if item.get_closest_marker("exhaustive"):
-            seed = [item.name]
-        if seed not in seeds[test] and len(seeds[test]) < GATE_SEEDS:
-            seeds[test].append(seed)
-        if item.get_closest_marker("release") and not item.get_closest_marker("real"):
-            first_release_seed.setdefault(test, seed)
-            if seed in seeds[test] or seed == first_release_seed[test]:
-                item.add_marker("gate")
+        if not item.get_closest_marker("real"):
+            files[item.nodeid.partition("::")[0]].append(item)
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        for case in _choose_cases(cases):
+            if not _is_in_gate(case):
+                case.add_marker("gate")
+    for cases in files.values():
+        if not any(map(_is_in_gate, cases)):
+            cases[0].add_marker("gate")
+
+
+def _choose_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that represent one test, preferring a seed that the gate already runs."""
+    first = next(filter(_is_in_gate, cases), cases[0])
+    seed = _seed(first)
+    if first.get_closest_marker("exhaustive"):
+        return [first]
+    if first.nodeid.startswith(SAMPLED):
+        return [first] if seed else []
+    return [case for case in cases if _seed(case) == seed]
+
+
+def _seed(case: pytest.Item) -> list[object]:
+    parameters = case.callspec.params if hasattr(case, "callspec") else {}
+    return [parameters[name] for name in SEED_PARAMETERS if name in parameters]
+
+
+def _is_in_gate(case: pytest.Item) -> bool:
+    if not case.get_closest_marker("release"):
+        return True
+    return any(map(case.get_closest_marker, ("gate", "quick")))

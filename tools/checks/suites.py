@@ -23,8 +23,8 @@ GATE: Final = (
     Suite("lint", "make lint"),
     Suite("lint-platforms", "make lint-platforms"),
     Suite("docs", "make docs"),
-    Suite("test", "make test"),
-    Suite("slow-tests", "make slow-tests"),
+    Suite("test", "make test PYTEST_ARGS=--slowest-files=20"),
+    Suite("slow-tests", "make slow-tests PYTEST_ARGS=--slowest-files=60"),
     Suite("gate-tests", "make gate-tests"),
     Suite("timing-tests", "make timing-tests"),
     Suite(
@@ -32,6 +32,8 @@ GATE: Final = (
     ),
 )
 
+_BENCH: Final = "tests/bench/"
+_LABS: Final = "tests/labs/"
 _PROCESSES: Final = "tests/processes/"
 _RESTARTS: Final = "tests/restarts/"
 _SIMULATION: Final = "tests/simulation/"
@@ -47,6 +49,22 @@ _PROCEDURES: Final = tuple(
     )
 )
 """The process tests that follow the manual. With the others, they could exceed the time limit."""
+_LONG_SIMULATIONS: Final = tuple(
+    f"{_SIMULATION}test_{name}.py"
+    for name in (
+        "accounts",
+        "continuous_backup",
+        "corpus",
+        "fault_injection",
+        "growth",
+        "node_loss",
+        "spikes",
+        "transactions",
+    )
+)
+"""The files with the longest simulations, which have their own suite for the same reason."""
+_SHARE_FILES: Final = "--dist worksteal"
+_ONE_AT_A_TIME: Final = "-n 0"
 
 
 def _release_tests(
@@ -55,11 +73,11 @@ def _release_tests(
     paths: tuple[str, ...],
     excludes: tuple[str, ...] = (),
     *,
-    dist: str = "loadfile",
+    scheduling: str = "--dist loadfile",
 ) -> Suite:
     """Return a suite of the `release` tests in `paths` that the gate does not run."""
     selection = " ".join([*paths, *(f"--ignore={path}" for path in excludes)])
-    options = f"-m 'release and not (gate or real)' --dist {dist} {selection}"
+    options = f"-m 'release and not (gate or real)' {scheduling} {selection}"
     command = f'make release-tests PYTEST_ARGS="{options}"'
     return Suite(name, command, minutes)
 
@@ -84,11 +102,16 @@ RELEASE: Final = (
     Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7),
     Suite("chart", "make ci-chart", 7),
-    _release_tests("procedures", 11, _PROCEDURES),
+    _release_tests("procedures", 12, _PROCEDURES),
     _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
-    _release_tests("release-sim", 15, (_SIMULATION,), dist="worksteal"),
-    _release_tests("restarts", 8, (_RESTARTS,), dist="worksteal"),
-    _release_tests("release-rest", 6, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS)),
+    _release_tests("long-sim", 12, _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
+    _release_tests("release-sim", 14, (_SIMULATION,), _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
+    _release_tests("restarts", 8, (_RESTARTS,), scheduling=_SHARE_FILES),
+    _release_tests("labs", 6, (_LABS,)),
+    _release_tests("bench-harness", 3, (_BENCH,), scheduling=_ONE_AT_A_TIME),
+    _release_tests(
+        "release-rest", 10, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)
+    ),
     Suite("real", "make ci-real", 30),
     Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
     Suite("dist", "make dist DIST=.venv/dist-files", 9),

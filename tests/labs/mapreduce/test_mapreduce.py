@@ -203,6 +203,7 @@ def test_indexer(outcome: Merged) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_map_parallelism(outcome: list[bytes]) -> None:
     """Both workers ran map tasks, and did so in parallel at some point."""
     assert len([line for line in outcome if line.startswith(b"times-")]) == 2

@@ -147,6 +147,7 @@ def test_rejection_5a(run_scenario: RunScenario) -> None:
 # Movement
 
 
+@pytest.mark.gate
 def test_join_leave_5b(run_scenario: RunScenario) -> None:
     """Data moves in both directions, and is then served without its previous group."""
 

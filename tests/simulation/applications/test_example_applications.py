@@ -66,6 +66,7 @@ def test_the_link_shortener_counts_visits_and_reports_outages(shardkv_sim):
     assert statuses[302] <= visits <= statuses[302] + statuses[503]
 
 
+@pytest.mark.gate
 def test_the_rate_limiter_never_exceeds_its_limit(shardkv_sim):
     allowed = Counter()
 

@@ -12,6 +12,7 @@ import shardkv
 from shardkv import Add, Put
 from simulator.applications.patches import patched
 from simulator.applications.simulation import Simulation
+from tests.support.seeds import some
 
 CALLS = [
     "kv.put(key, value) > 0",
@@ -100,7 +101,7 @@ def program(seed, kv, *errors):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", some(range(12), quick=3))
 def test_without_faults_a_program_gets_the_results_of_a_real_store(seed):
     with shardkv.open(":memory:") as kv:
         expected = program(seed, kv)
@@ -114,7 +115,7 @@ def test_without_faults_a_program_gets_the_results_of_a_real_store(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", some(range(12), quick=3))
 def test_under_faults_a_run_repeats_and_its_trace_is_readable(seed):
     """Only the client's own errors occur, and the trace names only public methods."""
     sim = Simulation(cluster=seed % 4 == 3)

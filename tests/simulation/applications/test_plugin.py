@@ -80,6 +80,7 @@ def test_each_bug_is_found_and_its_fix_passes(name, cluster):
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_the_readme_example_fails_as_it_says(tmp_path):
     blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())
     [example] = [block for block in blocks if "shardkv_sim" in block]
