@@ -26,7 +26,13 @@ class RpcError(Exception):
 
 
 class Unreachable(RpcError):
-    """The request was never sent, or no connection could be made before the deadline."""
+    """The request was never sent, or no connection could be made before the deadline.
+
+    Attributes:
+        reason: Why the connection failed, without the address. Only discovery sets it.
+    """
+
+    reason = ""
 
 
 class Refused(RpcError):

@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 
 from pytest_shardkv import NO_FAULTS
+from shardkv.util.text import plural
 from simulator.applications.calls import LIBRARY
 from simulator.applications.faults import Plan
 from simulator.applications.search import find_failure
@@ -55,7 +56,7 @@ def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> 
             path = os.path.relpath(item.path, config.invocation_params.dir)
             name = shlex.quote(f"{path}::{item.nodeid.partition('::')[2]}")
             replay = f"Replay: pytest {name} --shardkv-seed {seed}" if repeats else NOT_REPEATABLE
-            title = f"Seed {seed} failed with {len(faults)} fault{'s' * (len(faults) != 1)}:"
+            title = f"Seed {seed} failed with {len(faults)} {plural('fault', len(faults))}:"
             lines = trace.lines(math.inf if config.option.verbose > 1 else LINES_MAX - 2)
             error.add_note("\n".join([title, *lines, replay]))
             raise error.with_traceback(_without_library(error.__traceback__))

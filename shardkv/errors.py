@@ -56,7 +56,7 @@ ShardKVError
 
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
@@ -97,9 +97,12 @@ class ShardKVError(Exception):
         deleted: The number of keys that `delete_prefix`, `delete_range` or `delete_many` had
             deleted before it failed, or None. The rest of the error describes only the step that
             failed. After `OutcomeUnknown`, more keys may have been deleted.
+        cause: Why the request failed, without the message's statement about its outcome. Empty if
+            only the whole message is available.
     """
 
     retriable = False
+    cause = ""
     config_is_stale = False
     operation: int | None = None
     deleted: int | None = None
@@ -124,6 +127,15 @@ class ShardKVError(Exception):
 
 def _as_it_is(kind: type[ShardKVError], args: tuple[Any, ...]) -> ShardKVError:
     return kind.__new__(kind, *args)
+
+
+_Error = TypeVar("_Error", bound=ShardKVError)
+
+
+def with_cause(error: _Error, cause: str) -> _Error:
+    """Set an error's `cause` and return the error."""
+    error.cause = cause
+    return error
 
 
 class InvalidArgument(ShardKVError):
@@ -473,7 +485,12 @@ def unavailable(outage: str) -> Unavailable:
     """Return an `Unavailable` error that names the unavailable nodes."""
     error = Unavailable(f"nothing was done: {outage}")
     error.outage = outage
-    return error
+    return with_cause(error, outage)
+
+
+def not_applied(cause: str) -> Unavailable:
+    """Return the error for a request that failed without any effect."""
+    return with_cause(Unavailable(f"{cause}: nothing was done"), cause)
 
 
 def no_node_reachable_error(failures: Mapping[str, str]) -> Unavailable:
@@ -544,6 +561,11 @@ class OutcomeUnknown(ShardKVError):
     new request and could apply the write a second time, so this error is not retriable unless the
     write has an idempotency key that the retry reuses.
     """
+
+
+def possibly_applied(cause: str) -> OutcomeUnknown:
+    """Return the error for a write that was sent, but cannot be retried any longer."""
+    return with_cause(OutcomeUnknown(f"the write may have been applied: {cause}"), cause)
 
 
 class NotEnoughReplicas(OutcomeUnknown):
@@ -744,9 +766,7 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
                 "the transaction was aborted before its commit reached the home shard"
             )
         case Code.SUPERSEDED:
-            return Unavailable(
-                "a later write by the same client superseded this one: nothing was done"
-            )
+            return not_applied("a later write by the same client superseded this one")
         case Code.TRANSACTION_NOT_FOUND:
             return OutcomeUnknown(f"shard {shard} no longer has a record of the transaction")
         case Code.SEQUENCE_REUSED:

@@ -39,7 +39,8 @@ class LoopLag:
         is_late = lag > LAG_SECONDS
         # A sample stands for the time since the previous one, so a long wait weighs more.
         weight = min(1.0, SMOOTHING * (1 + lag / PROBE_SECONDS))
-        self._late_share += weight * (is_late - self._late_share)
+        sample = 1.0 if is_late else 0.0
+        self._late_share += weight * (sample - self._late_share)
         self._is_watching = now < self._watch_until
         if self._is_watching:
             self._schedule_probe(loop)

@@ -172,7 +172,8 @@ class SimDrive:
             if record is not None:
                 old = self._records.get(name, b"")
                 surviving = self._records[name] = self._tear(old, record)
-                self.torn_records += surviving not in (old, record)
+                if surviving not in (old, record):
+                    self.torn_records += 1
         self._disks, self._slots = {}, {}
 
     def end_process(self) -> None:

@@ -18,7 +18,12 @@ HEAD: Final = (
 def line(ran: RunResult) -> str:
     """Format the result and statistics of a run in the columns of `HEAD`."""
     test, figures = ran.test, ran.figures
-    verdict = "FAILED" if not ran.passed else "skip" if ran.skipped else "ok"
+    if not ran.passed:
+        verdict = "FAILED"
+    elif ran.skipped:
+        verdict = "skip"
+    else:
+        verdict = "ok"
     name = test.official.name
     if figures is None:
         numbers = f"{'-':>8} {ran.seconds:7.1f} {'-':>5} {'-':>7} {'-':>10} {'-':>6}"

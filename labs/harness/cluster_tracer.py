@@ -167,7 +167,12 @@ class ClusterTracer:
                 continue
             self._leading[number] = bool(leads)
             asks = self._asking.get(number) == term
-            role = Role.LEADER if leads else Role.CANDIDATE if asks else Role.FOLLOWER
+            if leads:
+                role = Role.LEADER
+            elif asks:
+                role = Role.CANDIDATE
+            else:
+                role = Role.FOLLOWER
             group.record_role(now, named(number), role, term)
             self._look_at_log(now, number, server.inner)
 

@@ -265,7 +265,8 @@ def describe_error(error: BaseException) -> str:
             "If no loop runs without awaiting, the machine may be busy or the run is doing too "
             "much work; raise the limit with --timeout SECONDS"
         )
-    return f"{type(error).__name__}{_place(error)}{': ' * bool(lines[0])}{lines[0]}"
+    message = f": {lines[0]}" if lines[0] else ""
+    return f"{type(error).__name__}{_place(error)}{message}"
 
 
 def _place(error: BaseException) -> str:
@@ -314,5 +315,6 @@ def lines(findings: Sequence[Finding]) -> list[str]:
         shown.append(f"{earlier}{moment}{one.text}")
     hinted = [one for one in findings if one.hint]
     for one in hinted[-1:]:  # show the hint for the root cause
-        shown.append(f"hint: {one.hint}{f' ({one.source})' * bool(one.source)}")
+        source = f" ({one.source})" if one.source else ""
+        shown.append(f"hint: {one.hint}{source}")
     return shown

@@ -42,8 +42,10 @@ def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteR
     for voter in voters:
         size += 1
         vote = votes.get(voter)
-        yes += vote is True
-        no += vote is False
+        if vote is True:
+            yes += 1
+        if vote is False:
+            no += 1
     majority = size // 2 + 1
     if yes >= majority:
         return VoteResult.WON

@@ -67,7 +67,7 @@ def format_message(message: AnyMessage) -> str:
     match message:
         case RequestVote(_, _, term, last, pre, transfer):
             kind = "RequestPreVote" if pre else "RequestVote"
-            return f"{kind} term={term} last={format_id(last)}" + " transfer" * transfer
+            return f"{kind} term={term} last={format_id(last)}" + (" transfer" if transfer else "")
         case VoteReply(_, _, term, granted, pre):
             kind = "PreVoteReply" if pre else "VoteReply"
             return f"{kind} term={term} {'granted' if granted else 'refused'}"
@@ -81,11 +81,11 @@ def format_message(message: AnyMessage) -> str:
         case Heartbeat(_, _, term, commit, token, urgent, read_context, at):
             answer = f" told={format_context(read_context)} at={at}" if read_context else ""
             beat = f"Heartbeat term={term} commit={commit} token={token}"
-            return beat + " asks" * urgent + answer
+            return beat + (" asks" if urgent else "") + answer
         case HeartbeatReply(_, _, term, token, last, was_urgent, piggybacked):
             read = f" question={format_context(piggybacked)}" if piggybacked else ""
             beat = f"HeartbeatReply term={term} token={token} last={last}"
-            return beat + " asked" * was_urgent + read
+            return beat + (" asked" if was_urgent else "") + read
         case InstallSnapshot(_, _, term, snapshot):
             return f"InstallSnapshot term={term} {format_snapshot(snapshot)}"
         case TimeoutNow(_, _, term):

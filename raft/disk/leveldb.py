@@ -180,7 +180,8 @@ class LevelDB:
         """While this returns False, flushes wait and manual compactions are skipped."""
         self._db = open_database(path, options, create)
         self._large = finish_opening(path, self._db, options, source, sink)
-        self._shared_get: Callable[[bytes], bytes | None] | None
+        self._is_closing = False
+        self._shared_get: Callable[[bytes], bytes | None]
         self._shared_get = partial(self._db.get, verify_checksums=True)
         self._reader: RawIterator | None = None
         self._reader_timer: asyncio.TimerHandle | None = None
@@ -384,14 +385,15 @@ class LevelDB:
         A thread refers to `_shared_get` exactly while it is inside LevelDB, so `close` waits until
         that object is freed. Unlike a lock or a counter, the reference cannot be leaked by an
         interrupt, or be held while a signal handler closes the database. Never keep it in a local.
+        If `close` begins after the test of `_is_closing`, the thread calls `_reject_get` instead.
         """
         value = self._buffer.get(key)
         if value is not MISSING:
             return value
+        if self._is_closing:
+            raise Unavailable("the database is closed")
         try:
-            value = MISSING if self._shared_get is None else self._shared_get(key)
-            if value is MISSING:
-                raise Unavailable("the database is closed")
+            value = self._shared_get(key)
             if value is None or value < REFERENCE_PREFIX:
                 return value
             return self._large.read(value, False)
@@ -452,7 +454,9 @@ class LevelDB:
         )
         if self.space.on_slow_scan is not None:
             rows = self.space.time_seek(rows, lo, hi, reverse)
-        return merge_writes(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
+        if not writes:
+            return rows
+        return merge_writes(rows, writes[::-1] if reverse else writes, reverse)
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
@@ -610,8 +614,10 @@ class LevelDB:
             return
         if self._dead_timer is not None:
             self._dead_timer.cancel()
-        if self._shared_get is not None:  # see `get_from_any_thread`
-            in_use, self._shared_get = weakref.ref(self._shared_get), None
+        if not self._is_closing:  # see `get_from_any_thread`
+            self._is_closing = True
+            in_use = weakref.ref(self._shared_get)
+            self._shared_get = _reject_get
             while in_use() is not None:  # noqa: ASYNC110 - a reader cannot signal that it has left
                 await asyncio.sleep(0.001)
         await self._reclaimer.close()
@@ -869,3 +875,7 @@ class LevelDB:
         storage_error = to_storage_error(self.path, error)
         self._on_failure(storage_error)
         raise storage_error from error
+
+
+def _reject_get(_key: bytes) -> bytes | None:
+    raise Unavailable("the database is closed")

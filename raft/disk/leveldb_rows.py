@@ -222,7 +222,9 @@ class LevelDBSnapshot:
             fail=self._fail,
             large=self._large,
         )
-        return merge_writes(rows, writes[::-1] if reverse else writes, reverse) if writes else rows
+        if not writes:
+            return rows
+        return merge_writes(rows, writes[::-1] if reverse else writes, reverse)
 
     def close(self) -> None:
         self._snapshot.close()

@@ -765,7 +765,8 @@ class Replica:
                 if self._committed and self._installing is None:
                     self._apply_batch()
         self._was_leader = not self._was_leader
-        self.elections_won += self._was_leader
+        if self._was_leader:
+            self.elections_won += 1
         self._leader_until = self._loop.time()
         event = "became leader" if self._was_leader else "lost leadership"
         log.info("group %d: replica %d %s, term %d", self.gid, self.id, event, self.core.term)

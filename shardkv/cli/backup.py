@@ -147,7 +147,12 @@ def backup(
     action, places = _parse_words(words, is_recurring=follow or keep is not None)
     is_remote = retention.is_url(places[0])
     is_upload = is_remote and not (action or follow)
-    form = f"`{action}`" if action else "--follow" if follow else "a URL" if is_remote else ""
+    if action:
+        form = f"`{action}`"
+    elif follow:
+        form = "--follow"
+    else:
+        form = "a URL" if is_remote else ""
     for flag, is_given, is_allowed, advice in (
         ("--keep", keep is not None, not form, "a history has --keep-days"),
         ("--follow", follow, not action, "it is for `shardkv backup DIR`"),

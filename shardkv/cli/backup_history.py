@@ -205,7 +205,8 @@ def _summary_lines(summaries: list[Summary]) -> Iterator[str]:
 
     def label(point: Point) -> str:  # Its last word selects the point in `--at`.
         needs_id = is_mixed or any(low <= point.time <= high for low, high in repeated)
-        return f"point {format_time(point.time)}" + f" with ID {point.id}" * needs_id
+        label = f"point {format_time(point.time)}"
+        return f"{label} with ID {point.id}" if needs_id else label
 
     for name, cluster, points, gaps, deletes, unlogged, damage, keys in summaries:
         yield f"series {name}, cluster {cluster or 'unknown'}{catalog.initial_keys_clause(keys)}"

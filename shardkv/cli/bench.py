@@ -393,10 +393,8 @@ async def _run_in_children(
     if fills:
         async with request.store() as store:
             await fill(store, load, Random(load.keys))
-    shares = [
-        load.clients // processes + (number < load.clients % processes)
-        for number in range(processes)
-    ]
+    per_process, remainder = divmod(load.clients, processes)
+    shares = [per_process + 1 if number < remainder else per_process for number in range(processes)]
     command = [
         sys.executable, "-P", "-m", "shardkv", "bench", "--raw",
         "--timeout", str(request.timeout),

@@ -39,7 +39,7 @@ from shardkv.diagnosis.replication import desired_replication
 from shardkv.diagnosis.survey import call_all
 from shardkv.protocol.admin import leader_of
 from shardkv.protocol.monitoring import PROGRESS, SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
-from shardkv.util.text import group_name, quoted
+from shardkv.util.text import group_name, plural, quoted
 
 
 class _GroupSpecType(ParsedType[GroupSpec]):
@@ -316,7 +316,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         return
     for gid, count in voter_counts.items():
         desired = factors.of(gid)
-        has = "has no leader" if count is None else f"has {count} replica{'s' * (count != 1)}"
+        has = "has no leader" if count is None else f"has {count} {plural('replica', count)}"
         words = f"replication factor {desired}" if desired else "replication factor not set"
         sys.stdout.write(f"{group_name(gid)} {has}, {words}\n")
 

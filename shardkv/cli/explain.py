@@ -507,7 +507,12 @@ def explain_missing_plan(found: Survey) -> str:
         reason = found.outage_reason(CONTROLLER)
         return f"the controller has no leader, so self-healing is paused; {reason}"
     leader = leader_of(CONTROLLER, found.seen)
-    name = outage.leader if outage is not None else leader[0] if leader is not None else ""
+    if outage is not None:
+        name = outage.leader
+    elif leader is not None:
+        name = leader[0]
+    else:
+        name = ""
     if not name:
         return "none of the responding nodes has a controller replica; try another endpoint"
     why = f" ({found.silent[name]})" if name in found.silent else ""

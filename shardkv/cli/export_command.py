@@ -111,7 +111,8 @@ class ExportWriter:
         data = base64.b64encode(part.data).decode()
         place = {"size": part.size, "at": part.at, "data_base64": data}
         self._write(text_fields("file", part.key) | place)
-        self.rows += not part.at
+        if not part.at:
+            self.rows += 1
 
     def _write(self, fields: dict[str, Any]) -> None:
         self._write_line(canonical_line(fields))

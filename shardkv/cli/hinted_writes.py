@@ -15,6 +15,7 @@ from shardkv.diagnosis.survey import Survey
 from shardkv.errors import Unfinished
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings.values import EVERY_KEY
+from shardkv.util.text import plural
 
 POLL_SECONDS: Final = 0.2
 
@@ -117,7 +118,7 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
         if left.cluster == conn.cluster:
             if not left.hinted_keys:
                 return ""
-            keys = f"{left.hinted_keys:,} key" + "s" * (left.hinted_keys != 1)
+            keys = f"{left.hinted_keys:,} {plural('key', left.hinted_keys)}"
             return (
                 f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; "
                 f"run `{location.command}` to deliver them"

@@ -329,7 +329,10 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
 
 def _shell_key(key: str, escaped: bool) -> str:
     """Return the words that name the same key in a suggested command."""
-    return "--escaped " * escaped + "-- " * key.startswith("-") + shlex.quote(key)
+    words = ["--escaped"] if escaped else []
+    if key.startswith("-"):
+        words.append("--")
+    return shlex.join([*words, key])
 
 
 def _is_text(value: bytes) -> bool:

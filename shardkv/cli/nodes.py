@@ -54,6 +54,7 @@ from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources, table, values
 from shardkv.settings.shared import check_shareable
 from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError, NodeConfig
+from shardkv.util.text import plural
 
 INIT_ONLY = ("node", "shards")
 """Settings that are fixed when the data directory is created."""
@@ -378,7 +379,7 @@ def up(
         known = known_membership(plan.data, cluster)
         joined = local_joined_nodes(plan.data, cluster.cluster, known.joined)
     count = len({*cluster.nodes, *joined}.difference(known.forgotten))
-    message = f"starting {count} node{'s'[: count != 1]} in {display_path(str(data))} ..."
+    message = f"starting {count} {plural('node', count)} in {display_path(str(data))} ..."
     click.echo(message, err=True)
 
     from shardkv.process.up import up as launch  # This import is slow, so print the message first.

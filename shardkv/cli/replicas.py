@@ -33,7 +33,7 @@ from shardkv.cluster.admin.relocation import Relocation
 from shardkv.cluster.admin.replica_moves import MemberChange, title
 from shardkv.diagnosis.health_checks import POLL_SECONDS, wait_until_healthy
 from shardkv.errors import Unavailable, Unfinished
-from shardkv.util.text import quoted
+from shardkv.util.text import plural, quoted
 
 MOVE_SECONDS: Final = 600.0
 """Default timeout for replica moves, in which a new replica must copy all of its group's data."""
@@ -114,7 +114,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
         sys.stdout.write(f"nothing to do: {old.node} {why}\n")
     else:
         names = ", ".join(map(str, gids))
-        sys.stdout.write(f"{new} replaces {old.node} in group{'s'[: len(gids) > 1]} {names}\n")
+        sys.stdout.write(f"{new} replaces {old.node} in {plural('group', len(gids))} {names}\n")
 
 
 @click.command(

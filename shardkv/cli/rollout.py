@@ -200,7 +200,7 @@ async def _unhealthy_reason(
             findings=partial(rollout_findings, target),
         )
     except Unfinished as error:
-        return str(error).removeprefix("timed out: ")
+        return error.cause or str(error)
     return ""
 
 

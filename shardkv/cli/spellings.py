@@ -93,7 +93,7 @@ def _values_after(option: click.Option, has_value: bool, following: Sequence[str
         return 0
     if _is_boolean_setting(option) and not has_value:
         return int(bool(following) and boolean(following[0]) is not None)
-    return option.nargs - has_value
+    return option.nargs - 1 if has_value else option.nargs
 
 
 def _canonicalize(context: click.Context, words: Sequence[str]) -> list[str]:

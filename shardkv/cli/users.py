@@ -805,7 +805,8 @@ def _describe_credentials(one: User) -> str:
         return "no credentials"
     held = _count_secrets(one, SecretKind.TOKEN)
     methods = ["a password"] * _count_secrets(one, SecretKind.PASSWORD)
-    methods += [] if not held else ["a token" if held == 1 else f"{held} tokens"]
+    if held:
+        methods.append("a token" if held == 1 else f"{held} tokens")
     if expired := sum(token.is_expired(time.time()) for token in one.tokens):
         methods[-1] += " (expired)" if expired == held else f" ({expired} expired)"
     methods += [f"a certificate for {shown(name)}" for name in one.certificates]

@@ -14,6 +14,7 @@ from shardkv.cluster.admin.replica_moves import groups_of, title
 from shardkv.cluster.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
+from shardkv.util.text import plural
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3
@@ -139,7 +140,7 @@ def _where(gid: int, shards: Sequence[int]) -> str:
     if gid == 0:
         return ""
     shown = ", ".join(map(str, shards[:8])) + (", ..." if len(shards) > 8 else "")
-    return f" in shard{'s'[: len(shards) > 1]} {shown}"
+    return f" in {plural('shard', len(shards))} {shown}"
 
 
 def _comparison_json(found: Comparison) -> Mapping[str, Any]:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc.client.discovery import ClusterInfo, ConnectionDropped, fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address, Transport
@@ -85,7 +85,7 @@ async def find_cluster(
             except RpcError as error:
                 # The last attempt may time out only because it has so little time left.
                 if address not in failures or loop.time() < until:
-                    failures[address] = str(error).removeprefix(f"{address} ")
+                    failures[address] = _describe_failure(error)
                 is_permanent = isinstance(error, Refused) and error.code not in _TRANSIENT
                 may_retry = retry or (
                     isinstance(error, ConnectionDropped) and loop.time() < full_until
@@ -124,3 +124,10 @@ async def find_cluster(
                 f"{address} to cluster {other.hex()}"
             )
     return answer
+
+
+def _describe_failure(error: RpcError) -> str:
+    """Describe why an address did not respond, without repeating the address."""
+    if isinstance(error, Unreachable) and error.reason:
+        return f"cannot be reached: {error.reason}"
+    return str(error)

@@ -48,7 +48,8 @@ class ExportFilter:
         still be renewed, so that key is counted like any other that is left out.
         """
         is_admitted = ttl is None or (self._keep_ttl and ttl > 0)
-        self.skipped_ttl += not is_admitted
+        if not is_admitted:
+            self.skipped_ttl += 1
         return is_admitted
 
     def omit(self, why: Omission, count: int = 1) -> None:

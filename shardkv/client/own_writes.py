@@ -136,7 +136,9 @@ def _is_behind(reply: HintedReply, own: OwnWrite) -> bool:
     if reply.changed_at is None:
         return False
     # A hinted write is newer than the state it is based on.
-    return reply.changed_at < own.base.position + own.is_hinted
+    if own.is_hinted:
+        return reply.changed_at <= own.base.position
+    return reply.changed_at < own.base.position
 
 
 def _size(key: bytes, own: OwnWrite) -> int:

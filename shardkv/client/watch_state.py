@@ -278,7 +278,8 @@ class WatchState:
 
     def _set_version(self, state: _Shard, key: bytes, version: KeyVersion) -> None:
         if version == GONE:
-            self._keys_left += state.known.pop(key, None) is not None
+            if state.known.pop(key, None) is not None:
+                self._keys_left += 1
             return
         if key not in state.known:
             if not self._keys_left:

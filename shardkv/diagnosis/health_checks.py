@@ -25,7 +25,7 @@ from shardkv.diagnosis.health import (
 from shardkv.diagnosis.self_checks import AGE_SECONDS, fetch_self_checks
 from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all
-from shardkv.errors import Unfinished
+from shardkv.errors import Unfinished, with_cause
 from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import HEALTH, HealthReport, Statuses, leaders_of
 from shardkv.protocol.monitoring import PROBE, PROGRESS, NodeProgress, Probed
@@ -112,7 +112,7 @@ async def wait_until_healthy(
             reported_at = since + IDLE_AGE_SECONDS  # Older nodes always need this long.
             continue
         if clock() >= deadline:
-            raise Unfinished(f"timed out: {reason}")
+            raise with_cause(Unfinished(f"timed out: {reason}"), reason)
         # A new leader may have discarded the entries that the voters were expected to apply.
         has_new_leader = _terms(before) != _terms(found.seen)
         if has_new_leader or any(one.kind is not Kind.UNCONFIRMED for one in blockers):

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from shardctrler.types import NO_GROUP, ShardConfig
 from shardkv.diagnosis.events import Event, unique_event
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus, Statuses, leader_of
-from shardkv.util.text import byte_size
+from shardkv.util.text import byte_size, plural
 
 STALLED_SECONDS: Final = 60.0
 """A migration is reported as stalled if none of its transfers has advanced for this long."""
@@ -194,11 +194,11 @@ class Migration:
 def _groups(gids: Sequence[int]) -> str:
     if len(gids) > LISTED_MAX:
         return f"{len(gids)} groups"
-    return f"group{'s'[: len(gids) > 1]} {', '.join(map(str, gids))}"
+    return f"{plural('group', len(gids))} {', '.join(map(str, gids))}"
 
 
 def _shard_count(count: int) -> str:
-    return f"{count} shard{'s'[: count != 1]}"
+    return f"{count} {plural('shard', count)}"
 
 
 def _duration(seconds: int) -> str:

@@ -7,7 +7,7 @@ from shardctrler.replication_factor import ReplicationFactors, replication_facto
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus
-from shardkv.util.text import group_name
+from shardkv.util.text import group_name, plural
 
 
 def desired_replication(directory: Directory) -> ReplicationFactors:
@@ -35,11 +35,19 @@ def under_replication_warning(gid: int, voters: int, replication_factor: int, no
         return f"{found} because no replication factor is set: {advice}"
     if voters >= replication_factor:
         return ""
+    shortfall = describe_shortfall(gid, voters, replication_factor, nodes)
+    if nodes < replication_factor:
+        return shortfall
+    return f"{shortfall}: `shardkv ctl plan` shows the planned repair"
+
+
+def describe_shortfall(gid: int, voters: int, replication_factor: int, nodes: int) -> str:
+    """Describe a group that has too few voters, and say how many nodes to add, if any."""
     found = f"{group_name(gid)} has {voters} of {replication_factor} replicas"
     if nodes < replication_factor:
         missing = replication_factor - nodes
-        return f"{found}: add {missing} node{'s'[: missing > 1]}"
-    return f"{found}: `shardkv ctl plan` shows the planned repair"
+        return f"{found}: add {missing} {plural('node', missing)}"
+    return found
 
 
 def voter_counts(view: View, statuses: Iterable[NodeStatus]) -> dict[int, int]:

@@ -30,6 +30,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Row
+from shardkv.util.text import plural
 
 SERVED: Final = ("serving", "moving")
 """The phases in which a shard serves clients."""
@@ -97,7 +98,7 @@ def describe_missing(config: ShardConfig, seen: Statuses) -> dict[int, str]:
     missing = unserved_shards(config, seen)
     return {
         group.gid: f"group {group.gid}, led by {node}, is not serving "
-        f"shard{'s'[: len(shards) > 1]} {join_names([str(shard) for shard in shards], 'and')}"
+        f"{plural('shard', len(shards))} {join_names([str(shard) for shard in shards], 'and')}"
         for node, group in leaders_of(seen)
         if (shards := missing.get(group.gid))
     }

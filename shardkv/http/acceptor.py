@@ -82,7 +82,9 @@ class Acceptor:
             count = vacated * 3 // 4
         elif admission is not None and admission.is_slow:
             # With few connections, small batches are what makes the requests slow.
-            count = vacated + (len(state.connections) < COST_MIN or self._has_paused())
+            count = vacated
+            if len(state.connections) < COST_MIN or self._has_paused():
+                count += 1
         else:
             count = vacated + GROWTH_PER_TURN
         if is_flooded and admission is not None:

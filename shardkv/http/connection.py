@@ -189,7 +189,10 @@ class HttpConnection(asyncio.Protocol):
             return
         length = dict(headers).get(b"content-length")
         has_body = request.method != "HEAD" and status not in _WITHOUT_BODY
-        self._bytes_due = 0 if not has_body else None if length is None else int(length)
+        if has_body:
+            self._bytes_due = None if length is None else int(length)
+        else:
+            self._bytes_due = 0
         # HTTP/1.0 has no chunked encoding, so the body ends with the connection (RFC 9112, section
         # 6.3).
         self._is_chunked = self._bytes_due is None and request.version != "1.0"

@@ -255,10 +255,13 @@ class NodeAuth:
                 )  # fmt: skip
                 self._authorizers.append(callers)
                 authorizer = AuditedCalls(callers, self.authenticator, endpoint)
+            port_tls = None
+            if tls is not None:
+                port_tls = tls.peers if is_peers else tls.clients
             return self._make_transport(
                 address=Address(address),
                 bind=Address(config.bind_address(address)),
-                tls=None if tls is None else tls.peers if is_peers else tls.clients,
+                tls=port_tls,
                 limits=limits,
                 direct_port_offset=config.direct_port_offset,
                 authorizer=OldNodeFilter(authorizer, self.authenticator, only_nodes=is_peers),

@@ -76,6 +76,7 @@ from shardkv.process import child_lock
 from shardkv.protocol.admin import Statuses, leader_of
 from shardkv.settings import sources, tls
 from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.util.text import plural
 
 log = logging.getLogger("shardkv.launcher")
 START_SECONDS: Final = 180.0
@@ -500,8 +501,8 @@ class Launcher:
                     absent.setdefault(member.node, []).append(str(gid))
         for name, gids in absent.items():
             self._warn(
-                f"{name} is not running, so its replica is missing from group"
-                f"{'s' * (len(gids) > 1)} {', '.join(gids)}; start it with: "
+                f"{name} is not running, so its replica is missing from "
+                f"{plural('group', len(gids))} {', '.join(gids)}; start it with: "
                 f"{self._start_command(name)}"
             )
 

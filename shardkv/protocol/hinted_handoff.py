@@ -24,6 +24,7 @@ from shardkv.protocol.fields import blob, decode_key, optional, string, uint
 from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.types import KeyVersion
+from shardkv.util.text import plural
 
 HINT: Final = "keep"
 HINT_2: Final = "keep.2"
@@ -129,7 +130,7 @@ class HintQueueStatus(NamedTuple):
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings for an operator about the queue, or an empty tuple if the queue is empty."""
-        keys = f"{self.keys:,} key" + "s" * (self.keys != 1)
+        keys = f"{self.keys:,} {plural('key', self.keys)}"
         undelivered = (
             f"{self.node} holds undelivered hinted writes to {keys}, stored on no other disk; "
             f"the oldest is {self.age_ms // 1000:,} s old"
@@ -137,7 +138,12 @@ class HintQueueStatus(NamedTuple):
         unreadable = (
             f"{self.node} cannot read {self.damaged:,} hinted writes; its log lists the keys"
         )
-        return (undelivered,) * bool(self.keys) + (unreadable,) * bool(self.damaged)
+        messages = []
+        if self.keys:
+            messages.append(undelivered)
+        if self.damaged:
+            messages.append(unreadable)
+        return tuple(messages)
 
 
 def encode_hinted_request(request: HintedRequest, method: str = HINT) -> bytes:

@@ -40,7 +40,7 @@ from shardkv.errors import (
 from shardkv.protocol.access import REMEMBERED_SECONDS, Identity
 from shardkv.redis.batching import CommandBatcher
 from shardkv.redis.counters import Counters
-from shardkv.redis.executor import CommandExecutor
+from shardkv.redis.executor import CommandExecutor, LookupCounts
 from shardkv.redis.keyspace_commands import KeyspaceScanner
 from shardkv.redis.pubsub import Channels
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
@@ -170,7 +170,7 @@ class Accounts:
         anonymous: The account of unauthenticated clients, or None if the cluster rejects them.
         failure: The reason why the cluster has not been reached yet, or None once it has.
         logins: The number of login attempts by outcome.
-        lookups: The number of keys that read commands did not find, and the number that they found.
+        lookups: The hits and misses of read commands.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class Accounts:
         self.anonymous: Account | None = None
         self.failure: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
-        self.lookups = [0, 0]
+        self.lookups = LookupCounts()
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._account_tasks: dict[asyncio.Task[None], None] = {}

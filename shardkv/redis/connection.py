@@ -185,7 +185,8 @@ class Connection(asyncio.Protocol):
         """
         self._abandon_if_timed_out()
         self.advance(Trigger.LOST)
-        self.gateway.connections_vacated += not self.phase.is_aborted
+        if not self.phase.is_aborted:
+            self.gateway.connections_vacated += 1
         if self._lingering is not None:
             self._lingering.cancel()
         self.flow.cancel_stall_timer()
@@ -401,8 +402,11 @@ class Connection(asyncio.Protocol):
         """Return the connection's line for `CLIENT LIST`."""
         now = self.gateway.timer()
         queue = self.dispatcher.transaction.queue
-        flags = b"b" * self.dispatcher.is_blocked + b"P" * self.is_subscribed
-        flags += b"x" * (queue is not None)
+        flags = b"b" if self.dispatcher.is_blocked else b""
+        if self.is_subscribed:
+            flags += b"P"
+        if queue is not None:
+            flags += b"x"
         fields = {
             b"id": b"%d" % self.id,
             b"addr": self.address,
@@ -943,7 +947,10 @@ class Dispatcher:
             result = pending.future.result()
             reply = pending.to_reply(result)
             if self._keys_in_flight[name] > 0:
-                self._gateway.accounts.lookups[result.version != 0] += 1
+                if result.version:
+                    self._gateway.accounts.lookups.hits += 1
+                else:
+                    self._gateway.accounts.lookups.misses += 1
         except asyncio.CancelledError:  # The client has timed out.
             return
         except Exception as error:

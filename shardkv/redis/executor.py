@@ -23,6 +23,7 @@ if the run needs segments, in the request that reads them.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
@@ -59,6 +60,14 @@ STARVATION_SECONDS: Final = 1.0
 """After losing every conflict for this long, a run blocks the writers that it lost to."""
 
 
+@dataclass(slots=True)
+class LookupCounts:
+    """The number of keys that read commands found, and the number that they did not find."""
+
+    hits: int = 0
+    misses: int = 0
+
+
 class CommandExecutor:
     """Runs commands as optimistic transactions on behalf of one user.
 
@@ -66,7 +75,7 @@ class CommandExecutor:
         clock: Returns seconds since the epoch.
 
     Attributes:
-        lookups: The number of keys that read commands did not find, and the number that they found.
+        lookups: The hits and misses of read commands.
         on_commit: Called with the store keys that a commit wrote.
     """
 
@@ -79,7 +88,7 @@ class CommandExecutor:
         self._kv = kv
         self._clock = clock
         self._scripts = scripts or Scripts()
-        self.lookups = [0, 0]
+        self.lookups = LookupCounts()
         self._time = asyncio.get_running_loop().time
         self.cache = ValueCache()
         self.backoff = ContentionBackoff(self._time)
@@ -274,7 +283,10 @@ class CommandExecutor:
                 elif call.name not in SCRIPTS:
                     for name in names:
                         if name in seen and name not in written:
-                            self.lookups[seen[name].data is not None] += 1
+                            if seen[name].data is None:
+                                self.lookups.misses += 1
+                            else:
+                                self.lookups.hits += 1
 
     async def _run_scripts(
         self,

@@ -174,7 +174,8 @@ class Parser:
         after = end + 2 + length + 2
         if self._oversized is not None:
             self._to_skip = max(after - len(data), 0)
-            self._left -= not self._to_skip
+            if not self._to_skip:
+                self._left -= 1
             return min(after, len(data))
         if after > len(data):
             self._missing = after - len(data)

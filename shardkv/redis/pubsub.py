@@ -328,7 +328,8 @@ class Channels:
         if topic not in self._topics:
             self._topics[topic] = source
             self._bytes += len(topic.name)
-            self._patterns += topic.is_pattern
+            if topic.is_pattern:
+                self._patterns += 1
         self._topics[topic].subscribers_for(topic).setdefault(topic.name, {})[subscriber] = None
         subscriber.topics[topic] = self
         self.registrar.add(topic, 1)
@@ -341,7 +342,8 @@ class Channels:
         if not subscribers:
             del source.subscribers_for(topic)[topic.name], self._topics[topic]
             self._bytes -= len(topic.name)
-            self._patterns -= topic.is_pattern
+            if topic.is_pattern:
+                self._patterns -= 1
             self._stop_unused([source])
 
     def missed_messages(self, since: Mapping[Topic, float]) -> list[tuple[Topic, bytes]]:

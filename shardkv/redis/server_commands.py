@@ -260,8 +260,8 @@ def info(conn: Caller, args: Args) -> Reply:
             "total_error_replies": gateway.errors.total(),
             "expired_keys": 0,
             "evicted_keys": 0,
-            "keyspace_hits": gateway.accounts.lookups[True],
-            "keyspace_misses": gateway.accounts.lookups[False],
+            "keyspace_hits": gateway.accounts.lookups.hits,
+            "keyspace_misses": gateway.accounts.lookups.misses,
             "total_forks": 0,
         },
         "Admission": {

@@ -75,7 +75,12 @@ class Key(NamedTuple):
     def read(self, text: str | list[str]) -> Any:
         """Parse a value, or raise `ValueError` with the rule that it violates."""
         if self.kind.is_list:
-            items = text if isinstance(text, list) else text.split(",") if text else []
+            if isinstance(text, list):
+                items = text
+            elif text:
+                items = text.split(",")
+            else:
+                items = []
             values = tuple(self.kind.read(item) for item in items)
             if len(dict.fromkeys(values)) != len(values):
                 raise ValueError("must not contain duplicates")

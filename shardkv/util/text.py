@@ -56,6 +56,11 @@ def quoted(value: str | bytes | PathLike[str]) -> str:
     return f"'{shown(value)}'"
 
 
+def plural(noun: str, count: int) -> str:
+    """Return a regular noun in the form that agrees with `count`."""
+    return noun if count == 1 else f"{noun}s"
+
+
 def with_verb(names: Sequence[str], one: str, many: str) -> str:
     """Join names and add the singular or plural verb: `n1 is down`, `n1, n2 are down`."""
     return f"{', '.join(names)} {one if len(names) == 1 else many}"

@@ -59,7 +59,9 @@ async def fetch_cluster_info(
                 if (why := short_reason(code, details)) == PEER_USES_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
                 kind = ConnectionDropped if _DROPPED.search(details) else Unreachable
-                raise kind(f"{address} cannot be reached: {why}") from None
+                failure = kind(f"{address} cannot be reached: {why}")
+                failure.reason = why
+                raise failure from None
             if code == "UNIMPLEMENTED":
                 details = (
                     "the server at this address has no client service; check that this is the "

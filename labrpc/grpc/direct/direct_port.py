@@ -172,7 +172,9 @@ class DirectPort:
                 f"free port {self._fixed_number} ({self._fixed_error}), change direct_port_offset"
             )
         else:
-            shown = ", ".join(hosts[:_HOSTS_SHOWN]) + " and others" * (len(hosts) > _HOSTS_SHOWN)
+            shown = ", ".join(hosts[:_HOSTS_SHOWN])
+            if len(hosts) > _HOSTS_SHOWN:
+                shown += " and others"
             advice = (
                 f"open TCP port {self._advertised + self._offset} in the firewall, proxy or port "
                 f"mapping for {shown}"

@@ -132,6 +132,11 @@ def decode_headers(block: bytes) -> dict[str, str]:
             number(5)  # a size update for the dynamic table, which is disabled
         else:
             index = number(6 if first & 64 else 4)
-            name = text() if not index else ":status" if index in _STATUS else ""
+            if not index:
+                name = text()
+            elif index in _STATUS:
+                name = ":status"
+            else:
+                name = ""
             found[name] = text()
     return found

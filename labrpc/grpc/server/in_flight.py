@@ -83,11 +83,13 @@ class PortInFlight:
         if is_client and self.clients >= self._limits.connections_max:
             raise self.connections.reject()
         self.connections.begin(peer, is_client=is_client)
-        self.clients += is_client
+        if is_client:
+            self.clients += 1
         try:
             yield
         finally:
-            self.clients -= is_client
+            if is_client:
+                self.clients -= 1
             self.connections.end(peer, is_client=is_client)
 
     def admit(self, usage: ConnectionInFlight, size: int, is_control: bool = False) -> None:

@@ -20,7 +20,14 @@ from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import parse_denial
 from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, fetch_newest_view
 from shardkv.diagnosis.missing_nodes import Diagnosis
-from shardkv.errors import Closed, IncompatibleCluster, ShardKVError, Unavailable, unavailable
+from shardkv.errors import (
+    Closed,
+    IncompatibleCluster,
+    ShardKVError,
+    Unavailable,
+    not_applied,
+    unavailable,
+)
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
@@ -241,9 +248,7 @@ class ClusterView:
             if outage := self.describe_outage(CONTROLLER):
                 raise unavailable(outage) from None
             failure = f" ({self.failure})" if self.failure else ""
-            raise Unavailable(
-                f"timed out fetching the configuration{failure}: nothing was done"
-            ) from None
+            raise not_applied(f"timed out fetching the configuration{failure}") from None
         return self.routing
 
     # Diagnosis of timeouts

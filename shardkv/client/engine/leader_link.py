@@ -673,7 +673,8 @@ class LeaderLink(Link[Pending]):
             retry.append(pending)
             if result is FailureReason.UNKNOWN:
                 pending.maybe_sent = True
-            overflow += result is FailureReason.REPLY_FULL
+            if result is FailureReason.REPLY_FULL:
+                overflow += 1
             lost = lost or result in (FailureReason.NOT_LEADER, FailureReason.UNKNOWN)
             busy = busy or result is FailureReason.BUSY
         if disk_full:

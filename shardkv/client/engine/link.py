@@ -22,7 +22,12 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.client.engine.backlog import Backlog
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
-from shardkv.errors import PermissionDenied, RequestShed, ShardKVError
+from shardkv.errors import (
+    PermissionDenied,
+    RequestShed,
+    ShardKVError,
+    with_cause,
+)
 from shardkv.protocol.kv import Result
 from shardkv.util.backoff import Backoff
 
@@ -173,7 +178,8 @@ class Link(Generic[P]):
 
     def shed_error(self) -> RequestShed:
         """Return the error for an operation that overload has kept from running."""
-        return RequestShed(f"group {self.gid} is overloaded: nothing was done")
+        cause = f"group {self.gid} is overloaded"
+        return with_cause(RequestShed(f"{cause}: nothing was done"), cause)
 
     def _prepare_backlog(self, count: int) -> None:
         """Bring the `count` operations that are most worth sending to the front of the queue."""

@@ -72,9 +72,11 @@ from shardkv.errors import (
     RequestShed,
     SequenceReused,
     ShardKVError,
-    Unavailable,
     error_of,
+    not_applied,
+    possibly_applied,
     unavailable,
+    with_cause,
 )
 from shardkv.protocol.kv import KV, LEVELS, Denied, FailureReason, Result, TtlResult, TtlRow
 from shardkv.routing import Routing
@@ -294,9 +296,10 @@ class Operations:
             raise
         except RequestShed as shed:
             what = shed.with_traceback(None).what
+            cause = shed.cause
         # The future's own error would form a reference cycle with the callers' stack frames. During
         # overload, that would leave thousands of values a second to the garbage collector.
-        raise RequestShed(what)
+        raise with_cause(RequestShed(what), cause)
 
     def submit(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
         """Start an operation and return its future.
@@ -510,13 +513,14 @@ class Operations:
         if isinstance(pending, ReadPending) and pending.stale_error is not None:
             self._fail(pending, pending.stale_error)
         elif pending.maybe_applied and outage:
-            self._fail(pending, OutcomeUnknown(f"the write may have been applied: {outage}"))
+            self._fail(pending, possibly_applied(outage))
         elif pending.maybe_applied:
-            self._fail(pending, OutcomeUnknown(f"{message}: the write may have been applied"))
+            unknown = OutcomeUnknown(f"{message}: the write may have been applied")
+            self._fail(pending, with_cause(unknown, message))
         elif outage:
             self._fail(pending, unavailable(outage))
         else:
-            self._fail(pending, Unavailable(f"{message}: nothing was done"))
+            self._fail(pending, not_applied(message))
 
     def describe_outage(self, pending: Pending) -> str:
         """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
@@ -795,10 +799,10 @@ class Operations:
                 for write in writes:
                     engine._fail(write, error)
         elif pending.maybe_applied:  # The user may have had permission for an earlier attempt.
-            self._fail(
-                pending,
-                OutcomeUnknown(f"an earlier attempt of the write may have been applied: {error}"),
+            unknown = OutcomeUnknown(
+                f"an earlier attempt of the write may have been applied: {error}"
             )
+            self._fail(pending, with_cause(unknown, str(error)))
         else:
             self._fail(pending, error)
 
@@ -806,7 +810,7 @@ class Operations:
         """Fail all operations, because the cluster rejects this client."""
         for pending in list(self._pending):
             if pending.maybe_applied:
-                self._fail(pending, OutcomeUnknown(f"the write may have been applied: {error}"))
+                self._fail(pending, possibly_applied(str(error)))
             else:
                 self._fail(pending, error)
 

@@ -334,7 +334,8 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     key = find(options.key_field, "key")
     value = None if is_whole else find(options.value_field, "value")
     if len(cells) == 2:
-        key = (1 if value == 0 else 0) if key is None else key
+        if key is None:
+            key = 1 if value == 0 else 0
         value = 1 - key if value is None and not is_whole else value
     if key is None or (value is None and not is_whole):
         raise MalformedFile(

@@ -152,7 +152,8 @@ def read_export(file: BinaryIO) -> ExportRows:
             return
         if "at" in fields:
             part = _parse_file_part(fields, number, part)
-            rows += not part.at
+            if not part.at:
+                rows += 1
             yield part
             if part.at + len(part.data) == part.size:
                 part = None

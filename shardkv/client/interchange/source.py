@@ -119,7 +119,8 @@ def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
         for row in native.read_export(file):
             if isinstance(row, native.FilePart):
                 _survey_row(survey, prefix, row.key, b"", None)
-                rows += not row.at
+                if not row.at:
+                    rows += 1
             else:
                 _survey_row(survey, prefix, row.key, row.value, None)
                 rows += 1

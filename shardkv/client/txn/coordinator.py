@@ -425,7 +425,8 @@ class Coordinator:
         if isinstance(reply, RequestShed) and self._remaining < PREPARE_SECONDS:
             return reply  # Another attempt would have even less time.
         if isinstance(reply, Unavailable | OutcomeUnknown):
-            self._failure = _error_cause(reply)
+            # The outcome of a single step says nothing about the transaction as a whole.
+            self._failure = reply.cause or str(reply)
             return None
         if isinstance(reply, ShardKVError):
             return reply
@@ -439,7 +440,9 @@ class Coordinator:
                 for each in (*share.part.checks, *share.part.writes)
             ]
             shown = ", ".join([repr(key)[1:] for key in keys[:3]])
-            self._failure = f"another transaction held {shown}{' ...' * (len(keys) > 3)}"
+            if len(keys) > 3:
+                shown += " ..."
+            self._failure = f"another transaction held {shown}"
             return None
         shard = shares[0].part.shard if shares else self._home
         return error_of(translate_rejection(shares, reply), shard=shard, group=NO_GROUP)
@@ -521,13 +524,3 @@ def _is_version_sensitive(check: Check) -> bool:
     return check.kind is CheckKind.VALUE or (
         check.kind is CheckKind.VERSION and bool(check.operand)
     )
-
-
-def _error_cause(error: ShardKVError) -> str:
-    """Return the cause in a step's error message, without that step's outcome.
-
-    The outcome of a single step says nothing about the transaction as a whole.
-    """
-    text = error.what if isinstance(error, RequestShed) else str(error)
-    text = text.removeprefix("the write may have been applied: ")
-    return text.removesuffix(": nothing was done").removesuffix(": the write may have been applied")

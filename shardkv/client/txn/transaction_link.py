@@ -149,7 +149,8 @@ class ControlLink(TransactionLink):
         if self._deferred:
             self._enqueue_deferred()
         batch = super()._next_batch()
-        self._background_frames += _is_background(batch)
+        if _is_background(batch):
+            self._background_frames += 1
         self._last_batch_size = len(batch)
         return batch
 
@@ -157,7 +158,8 @@ class ControlLink(TransactionLink):
         try:
             await super()._exchange(to, batch)
         finally:
-            self._background_frames -= _is_background(batch)
+            if _is_background(batch):
+                self._background_frames -= 1
 
     def _can_send(self) -> bool:
         """Delay a small batch until the next large one is due, unless it contains a `Commit`.

@@ -214,7 +214,7 @@ def few_shards_warning(shards: int, groups: int) -> str:
     smallest, rest = divmod(shards, groups)
     if shards >= SHARDS_PER_GROUP * groups:
         return ""
-    largest = smallest + bool(rest)
+    largest = smallest + 1 if rest else smallest
     share = f"{smallest}, and one more group would make the distribution uneven"
     if rest:
         ratio = largest * groups / shards

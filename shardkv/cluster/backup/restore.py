@@ -107,7 +107,7 @@ from shardkv.group.statemachine.rows import (
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import plural, quoted, shown
 
 RESTORE_LOCK: Final = "restoring.lock"
 BOOTSTRAP_NODE: Final = ReplicaId(1)
@@ -186,7 +186,7 @@ def restore_to(
     if access.version:
         count = len(users.table.users) - 1
         progress(
-            f"restored {count} user{'s'[: count != 1]} with the permissions and credentials in "
+            f"restored {count} {plural('user', count)} with the permissions and credentials in "
             "the backup, including any user removed since; check `shardkv user list`"
         )
     return file

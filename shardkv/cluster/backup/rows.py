@@ -141,8 +141,8 @@ class RowReader:
                 self._groups[GroupId(int.from_bytes(key[1:]))] = decode_group(row)
             elif key[:1] == b"n":
                 self._nodes[NodeId(key[1:].decode(errors="replace"))] = decode_addresses(row)
-            elif key[:1] == b"s" and len(key) == 1 + _SESSION_KEY_BYTES:
-                self._sessions += any(key[1:])
+            elif key[:1] == b"s" and len(key) == 1 + _SESSION_KEY_BYTES and any(key[1:]):
+                self._sessions += 1
 
     def _store_row(self, key: bytes, row: bytes) -> None:
         if key == CONFIG_KEY:
@@ -157,9 +157,12 @@ class RowReader:
             if self._live_generations.get(shard) != generation:
                 return  # The row is awaiting garbage collection.
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
-            self._keys += kind == DATA
-            self._sessions += kind == SESSIONS and any(rest)
-            self._prepared += kind == PARTS
+            if kind == DATA:
+                self._keys += 1
+            elif kind == SESSIONS and any(rest):
+                self._sessions += 1
+            elif kind == PARTS:
+                self._prepared += 1
 
 
 def count_keys(rows: Reader) -> int:

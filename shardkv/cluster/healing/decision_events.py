@@ -5,12 +5,18 @@ between starting a change and canceling it. Only the 1st, 2nd, 4th, 8th, ... occ
 decision or failure becomes an event, so that retries never push the cause out of the event log.
 """
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from shardkv.cluster.healing.step_types import HealingStep, describe, gids_of, is_repair
+from shardkv.cluster.healing.step_types import (
+    AbortChange,
+    HealingStep,
+    action_and_reason,
+    describe,
+    gids_of,
+    is_repair,
+)
 from shardkv.diagnosis.events import Event, unique_event
 from shardkv.util.text import one_line
 
@@ -90,12 +96,15 @@ def _description(step: HealingStep) -> str:
 
 def _action(step: HealingStep) -> str:
     """Return what a step does without its reason, whose figures can change between attempts."""
-    return _description(step).partition(": ")[0]
+    action, _ = action_and_reason(step)
+    return one_line(action, PART_CHARACTERS_MAX)
 
 
 def _identity(step: HealingStep) -> str:
     """Return what all attempts at a step have in common. Each one may get new replica IDs."""
-    return re.sub(r"\breplica \d+(, \d+)*", "replica", _action(step))
+    if isinstance(step, AbortChange):
+        return f"abort/{step.gid}"
+    return _action(step)
 
 
 def _is_power_of_two(count: int) -> bool:

@@ -54,7 +54,7 @@ from shardkv.cluster.healing.shard_placement import (
     plan_moves,
 )
 from shardkv.cluster.healing.step_types import CreateGroups, MoveReplica, MoveShards
-from shardkv.util.text import group_name, with_verb
+from shardkv.util.text import group_name, plural, with_verb
 
 CATCHING_UP: Final = "replicas move only when all of them have caught up"
 
@@ -255,7 +255,7 @@ def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
         return f"{state}; run `shardkv ctl uncordon {cordoned[0]}` when that is no longer needed"
     if full := [node for node in closed if not context.has_disk_space(node)]:
         missing = layout.replication_factor - len(usable)
-        more = f", or add {missing} node{'s'[: missing > 1]}" if missing > 0 else ""
+        more = f", or add {missing} {plural('node', missing)}" if missing > 0 else ""
         return f"{with_verb(full, 'is', 'are')} short of disk space; free disk space{more}"
     if closed:
         state = with_verb(closed, "receives", "receive")
@@ -264,7 +264,7 @@ def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
         missing = layout.replication_factor - len(layout.places)
         return (
             f"a new group needs {layout.replication_factor} replicas; add {missing} "
-            f"node{'s'[: missing > 1]}"
+            f"{plural('node', missing)}"
         )
     if len({place for _, place in layout.places}) > 1:
         return (

@@ -159,10 +159,13 @@ def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]
     slow_at = max([own.outpaced_at, *(replica.core.slow_disk_at for replica in replicas)])
+    running = 0
+    if own.running:
+        running = 1 if own.backoff_over else 2
     return NodeHeartbeat(
         str(host.node),
         own.boot,
-        (1 if own.backoff_over else 2) if own.running else 0,
+        running,
         int(own.has_disk_space),
         int(now - slow_at > SLOW_DISK_SECONDS),
         tuple((replica.gid, replica.id) for replica in replicas),

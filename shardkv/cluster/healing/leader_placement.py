@@ -153,7 +153,8 @@ def _consolidating_transfers(
     work, stores = Counter[str](), Counter[str]()
     for group in copyset:
         work[group.leader] += round(1000 * group.work)
-        stores[group.leader] += group.gid != CONTROLLER
+        if group.gid != CONTROLLER:
+            stores[group.leader] += 1
     home = min(leads, key=lambda node: (-leads[node], -work[node], -stores[node], node))
     misplaced = [group for group in copyset if group.leader != home and home in group.successors]
     if not misplaced:

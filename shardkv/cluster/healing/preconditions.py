@@ -196,10 +196,13 @@ def _replica_effect(
     staying = [member.node for member in live if member.replica != leaving]
     after = [*staying, *arriving]
     places = [context.place(node) for node in after]
+    voters_after = len(group.voters) + len(arriving)
+    if leaving is not None:
+        voters_after -= 1
     change = _Change(
         group_name(group.gid),
         tolerance_of(context, [member.node for member in live], len(group.voters)),
-        tolerance_of(context, after, len(group.voters) + len(arriving) - (leaving is not None)),
+        tolerance_of(context, after, voters_after),
         max(reversed(arriving), key=lambda node: added_closeness(context.place(node), places)),
     )
     size = context.group_bytes[group.gid]

@@ -4,10 +4,10 @@ from shardctrler.node_states import NodeState
 from shardkv.cluster.admin.bootstrap import too_few_voters_warning
 from shardkv.cluster.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.cluster.healing.context import PlanningContext
-from shardkv.diagnosis.replication import under_replication_warning
+from shardkv.diagnosis.replication import describe_shortfall
 from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import Reason, ReasonKind
-from shardkv.util.text import group_name
+from shardkv.util.text import group_name, plural
 
 
 def report_silent(context: PlanningContext, node: NodeView) -> None:
@@ -32,7 +32,7 @@ def report_silent(context: PlanningContext, node: NodeView) -> None:
 def report_draining(context: PlanningContext, node: NodeView) -> None:
     if node.state is NodeState.DRAINING:
         held = context.held[node.node]
-        context.reasons.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
+        context.reasons.append(f"{node.node} is draining: {held} {plural('replica', held)} left")
 
 
 def _could_be_replaced(context: PlanningContext, node: NodeView) -> bool:
@@ -60,10 +60,8 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
             return
         if group.replication_factor:
             places = len(voters.union(context.targets(group)))
-            lack = under_replication_warning(
-                group.gid, len(voters), group.replication_factor, places
-            )
-            context.reasons.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
+            shortfall = describe_shortfall(group.gid, len(voters), group.replication_factor, places)
+            context.reasons.append(shortfall)
         elif risk := too_few_voters_warning(len(voters), len(voters.union(context.active))):
             more = next(iter(context.targets(group)), "NODE")
             context.reasons.append(

@@ -128,34 +128,41 @@ def gids_of(step: HealingStep) -> tuple[int, ...]:
 
 def describe(step: HealingStep) -> str:
     """Return a human-readable description of a step."""
+    action, reason = action_and_reason(step)
+    return f"{action}: {reason}" if reason else action
+
+
+def action_and_reason(step: HealingStep) -> tuple[str, str]:
+    """Describe what a step does and why. The reason is empty if the action implies it."""
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
-            return f"replace {group_name(gid)}'s replica on {dead} with a new one on {to}"
+            return f"replace {group_name(gid)}'s replica on {dead} with a new one on {to}", ""
         case AddVoters(gid, _, to, replication_factor):
             return (
-                f"add a replica of {group_name(gid)} on {' and '.join(to)}: the replication "
-                f"factor is {replication_factor}"
+                f"add a replica of {group_name(gid)} on {' and '.join(to)}",
+                f"the replication factor is {replication_factor}",
             )
         case AbortChange(gid, _, replicas, reason, _):
             numbers = ", ".join(map(str, replicas))
-            return f"cancel adding replica {numbers} to {group_name(gid)}: {reason}"
+            return f"cancel adding replica {numbers} to {group_name(gid)}", reason
         case LeaderTransfer(gid, leader, to, _, reason):
-            return f"transfer leadership of {group_name(gid)} from {leader} to {to}: {reason}"
+            return f"transfer leadership of {group_name(gid)} from {leader} to {to}", reason
         case GatherLeaders(to, transfers, reason):
             names = ", ".join(group_name(transfer.gid) for transfer in transfers)
-            return f"transfer leadership of {names} to {to}: {reason}"
+            return f"transfer leadership of {names} to {to}", reason
         case MoveReplica(gid, _, source, _, to, reason):
-            return f"move {group_name(gid)}'s replica from {source} to {to}: {reason}"
+            return f"move {group_name(gid)}'s replica from {source} to {to}", reason
         case CreateGroups(groups):
             places = [f"{group_name(gid)} on {', '.join(nodes)}" for gid, nodes in groups]
-            return f"create {_first_few(places)} to give every node its share of the shards"
+            return f"create {_first_few(places)} to give every node its share of the shards", ""
         case DiscardGroups(gids, _, reason):
             return (
-                f"discard {_first_few([*map(group_name, gids)])}, which never had shards: {reason}"
+                f"discard {_first_few([*map(group_name, gids)])}, which never had shards",
+                reason,
             )
         case MoveShards(moves, _, reason):
             places = [f"shard {shard} to {group_name(gid)}" for shard, gid in moves]
-            return f"move {_first_few(places) or 'no more shards'}: {reason}"
+            return f"move {_first_few(places) or 'no more shards'}", reason
 
 
 def _first_few(items: Sequence[str]) -> str:

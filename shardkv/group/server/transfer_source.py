@@ -87,7 +87,8 @@ class TransferProgress:
         last, self._last = self._last, (counter, total)
         left = total - counter
         is_good = last is None or 2 * (total - last[1]) <= counter - last[0] > 0
-        self._good_rounds += is_good
+        if is_good:
+            self._good_rounds += 1
         is_shrinking = self._good_rounds >= STALLED_ROUNDS_MAX and left < self._backlog_at_reset
         if last is None or 2 * left <= self._backlog_at_reset or is_shrinking:
             self._backlog_at_reset, self._stalled_rounds_total, self._good_rounds = left, 0, 0

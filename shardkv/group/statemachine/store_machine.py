@@ -302,7 +302,8 @@ class StoreMachine(OwnedShards):
         if decoded.shard >= self.nshards:
             return _BAD_COMMAND
         held = self.shards[decoded.shard]
-        self.client_writes += isinstance(decoded, (Batch, Commit, Prepare, HintedWrite, RenewTtls))
+        if isinstance(decoded, (Batch, Commit, Prepare, HintedWrite, RenewTtls)):
+            self.client_writes += 1
         return self._apply_to_shard(held, decoded, rows)
 
     def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:

@@ -272,7 +272,9 @@ class TtlTable:
                 rows.delete(self._index_key(check_at, key))
                 continue
             deleted, read = self._expire_key(rows, key, entry, is_locked, delete)
-            expired, size = expired + deleted, size + read
+            if deleted:
+                expired += 1
+            size += read
         return expired
 
     def _expire_key(

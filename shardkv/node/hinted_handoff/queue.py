@@ -405,7 +405,9 @@ class HintedWriteQueue:
     def _check_capacity(self, key: bytes, hints: KeyHints) -> None:
         before = self._hints.get(key)
         grown = size_of(key, hints.size) - (0 if before is None else size_of(key, before.size))
-        keys = len(self._hints) + (before is None)
+        keys = len(self._hints)
+        if before is None:
+            keys += 1
         if grown <= 0:
             return
         if self._size + grown > HINTED_BYTES_MAX or keys > HINTED_KEYS_MAX:
@@ -516,7 +518,8 @@ class HintedWriteQueue:
             "the hinted write of %r conflicted with another write and was stored as a sibling", key
         )
         self.counts["copied"] += 1
-        self.counts["dropped"] += self._hints[key].head.value is None
+        if self._hints[key].head.value is None:
+            self.counts["dropped"] += 1
         return writes.without_head(self._hints[key])
 
     async def _resolve_conflict(self, key: bytes) -> KeyHints | None:

@@ -152,7 +152,8 @@ class SharedStore:
                 except (FileNotFoundError, ConnectionError, BlockingIOError):
                     lock = DirectoryLock.of_node(self.directory)
                 if lock.try_exclusive():
-                    silent_exits += not await self._start(lock)
+                    if not await self._start(lock):
+                        silent_exits += 1
                     continue
                 lock.close()  # A node is starting, exiting or busy.
             await asyncio.sleep(POLL_SECONDS)

@@ -74,7 +74,8 @@ def bitpos(rows: Rows, args: Args) -> Reply:
     by_bit = _is_bit_unit(args[4:])
     unit = 1 if by_bit else 8
     size = len(value) * 8 // unit
-    from_, to = (*bounds, *(0, -1)[len(bounds) :])
+    from_ = bounds[0] if bounds else 0
+    to = bounds[1] if len(bounds) > 1 else -1
     # Unlike BITCOUNT, Redis clamps a negative end before it checks for a reversed range.
     first, end = clamp_range(from_, max(to, -size), size)
     if first >= end:
@@ -188,7 +189,12 @@ def _apply_subcommand(
         old -= 1 << width
     if word == b"GET":
         return old
-    wanted = old + number if word == b"INCRBY" else number if signed else number % 2**64
+    if word == b"INCRBY":
+        wanted = old + number
+    elif signed:
+        wanted = number
+    else:
+        wanted = number % 2**64
     low, high = (-(1 << width - 1), (1 << width - 1) - 1) if signed else (0, (1 << width) - 1)
     if not low <= wanted <= high:
         if overflow == b"FAIL":

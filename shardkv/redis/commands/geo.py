@@ -124,7 +124,11 @@ def score_ranges(
 def _grid_bits(extent: float, latitude: float) -> int:
     """Return the grid resolution in bits. It is coarser near the poles, where cells narrow."""
     extent = min(max(extent, 0.01), MAP_METERS)
-    bits = math.ceil(math.log2(MAP_METERS / extent)) - 1 - (latitude > 66) - (latitude > 80)
+    bits = math.ceil(math.log2(MAP_METERS / extent)) - 1
+    if latitude > 66:  # Cells get narrower toward the poles.
+        bits -= 1
+    if latitude > 80:
+        bits -= 1
     return min(max(bits, 1), BITS)
 
 

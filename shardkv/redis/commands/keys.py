@@ -228,7 +228,9 @@ def encoding_of(value: bytes | Value) -> bytes:
     """Return the encoding that Redis would use. Some applications' tests check it."""
     if not isinstance(value, bytes):
         return _collection_encoding(value)
-    return b"int" if _is_integer(value) else b"embstr" if len(value) <= 44 else b"raw"
+    if _is_integer(value):
+        return b"int"
+    return b"embstr" if len(value) <= 44 else b"raw"
 
 
 def _collection_encoding(value: Value) -> bytes:

@@ -123,7 +123,9 @@ def linsert(rows: Rows, args: Args) -> Reply:
     at = next(value.indexes_of(pivot), None)
     if at is None:
         return -1
-    value.splice(at + (where.upper() == b"AFTER"), 0, [item])
+    if where.upper() == b"AFTER":
+        at += 1
+    value.splice(at, 0, [item])
     rows.save(key, value)
     return len(value)
 

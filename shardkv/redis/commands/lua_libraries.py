@@ -172,7 +172,10 @@ def _unescape(found: re.Match[bytes]) -> bytes:
 def _unexpected(token: re.Match[bytes], expected: str) -> ValueError:
     group = token.lastindex or 0
     kinds = {_STRING: "T_STRING", _NUMBER: "T_NUMBER", _FIXED: _TOKEN_NAMES.get(token[_FIXED])}
-    found, at = kinds.get(group, "invalid token"), token.start(group) + (group != _STRING)
+    found = kinds.get(group, "invalid token")
+    at = token.start(group)
+    if group != _STRING:
+        at += 1
     return ValueError(f"Expected {expected} but found {found} at character {at}")
 
 
@@ -240,7 +243,9 @@ def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, 
     except msgpack.FormatError:
         raise ValueError("Bad data format in input.") from None
     end = start + unpacker.tell()
-    return (*found,) if wants_all else (-1 if end == len(data) else end, *found)
+    if wants_all:
+        return tuple(found)
+    return (-1 if end == len(data) else end, *found)
 
 
 def _msgpack_to_plain(value: Any) -> Plain:
@@ -353,7 +358,9 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
             found.append(take(end - at))
             take(1)
         elif letter == "c":
-            length = (to_number(found.pop()) if found else None) if count == 0 else count or 1
+            length: float | None = count or 1
+            if count == 0:
+                length = to_number(found.pop()) if found else None
             if length is None:
                 raise ValueError("format 'c0' needs a previous size")
             found.append(take(int(length)))

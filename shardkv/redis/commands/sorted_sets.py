@@ -69,7 +69,8 @@ def zadd(rows: Rows, args: Args) -> Reply:
         last = score
         if old is None or score != old:
             new[member] = score
-            added += old is None
+            if old is None:
+                added += 1
             changed += 1
     _add(rows, key, value, new)
     if b"INCR" in options:
@@ -229,7 +230,7 @@ def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
 def _by_score(low: bytes, high: bytes) -> RankRange:
     def parse_bound(text: bytes) -> tuple[float, bool]:
         is_open = text[:1] == b"("
-        return parse_float(text[is_open:], BAD_SCORE_RANGE), is_open
+        return parse_float(text[1:] if is_open else text, BAD_SCORE_RANGE), is_open
 
     (minimum, is_above), (maximum, is_below) = parse_bound(low), parse_bound(high)
 
@@ -472,7 +473,12 @@ def _check_inputs(rows: Rows, keys: Args, command: str) -> None:
     by_key = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
     sizes = [by_key[key] for key in keys]
     # An intersection or a difference only looks up the members of one set in the others.
-    lookups = min(sizes) if "inter" in command else sizes[0] if "diff" in command else max(sizes)
+    if "inter" in command:
+        lookups = min(sizes)
+    elif "diff" in command:
+        lookups = sizes[0]
+    else:
+        lookups = max(sizes)
     check_steps(sum([min(size, lookups) for size in sizes]))
 
 

@@ -75,7 +75,10 @@ def _sort(rows: Rows, key: bytes, options: SortOptions) -> Reply:
         raise ErrorReply(WRONG_TYPE)
     items = _items(value)
     is_sorted = options.by is None or b"*" in options.by
-    if len(items) * (len(options.gets) + is_sorted) > LOOKUPS_MAX:
+    lookups_per_item = len(options.gets)
+    if is_sorted:
+        lookups_per_item += 1
+    if len(items) * lookups_per_item > LOOKUPS_MAX:
         raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
         items = _sort_items(rows, items, options)

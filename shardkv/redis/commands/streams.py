@@ -72,7 +72,8 @@ def parse_bound(text: bytes, is_low: bool) -> Id:
     if text in (b"-", b"+"):
         return FIRST if text == b"-" else LAST
     is_exclusive = text[:1] == b"(" and len(text) > 1
-    id = parse_id(text[is_exclusive:], 0 if is_low else PART_MAX)
+    digits = text[1:] if is_exclusive else text
+    id = parse_id(digits, 0 if is_low else PART_MAX)
     if not is_exclusive:
         return id
     if id == (LAST if is_low else FIRST):
@@ -183,7 +184,12 @@ def xadd(rows: Rows, args: Args) -> Reply:
         del words[:count]
     text = words[0] if words else b"*"
     ms, _dash, number = text.partition(b"-")
-    given = None if text == b"*" else (_parse_id_part(ms), 0) if number == b"*" else parse_id(text)
+    if text == b"*":
+        given = None
+    elif number == b"*":
+        given = (_parse_id_part(ms), 0)
+    else:
+        given = parse_id(text)
     fields = words[1:]
     if not fields or len(fields) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'xadd' command")
@@ -742,7 +748,12 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         if pending and now - pending.since < idle:
             continue
         deliveries = pending.times if pending else 1  # As in Redis, FORCE counts as a delivery.
-        count = deliveries + (b"JUSTID" not in options) if times is None else times
+        if times is not None:
+            count = times
+        elif b"JUSTID" in options:
+            count = deliveries
+        else:
+            count = deliveries + 1
         if not claimed:
             stream.apply("XCONSUMER", name, consumer, now)
         stream.apply("XCLAIM", name, consumer, since, count, format_id(id))
@@ -787,7 +798,7 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
         elif now - pending.since >= idle:
             if not claimed:
                 stream.apply("XCONSUMER", name, consumer, now)
-            deliveries = pending.times + (not only_ids)
+            deliveries = pending.times if only_ids else pending.times + 1
             stream.apply("XCLAIM", name, consumer, now, deliveries, format_id(id))
             claimed.append(id)
     if claimed or deleted:
@@ -807,7 +818,8 @@ def xinfo(rows: Rows, args: Args) -> Reply:
         return [
             SimpleString(b"XINFO (CONSUMERS <key> <group> | GROUPS <key> | STREAM <key> [FULL])")
         ]
-    if len(args) < 2 + (word == b"CONSUMERS") or word == b"HELP":
+    required = 3 if word == b"CONSUMERS" else 2
+    if len(args) < required or word == b"HELP":
         raise ErrorReply(_arity_error(args[0], "xinfo"))
     stream = rows.get_as(args[1], Stream)
     if stream is None:

@@ -50,7 +50,8 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 def _translate_class(pattern: bytes, at: int) -> tuple[bytes, int]:
     """Translate the character class at `at`. Return its expression and the index after it."""
     is_not = pattern[at : at + 1] == b"^"
-    at += is_not
+    if is_not:
+        at += 1
     found: set[int] = set()
     while at < len(pattern) and pattern[at : at + 1] != b"]":
         if pattern[at : at + 1] == b"\\" and at + 1 < len(pattern):

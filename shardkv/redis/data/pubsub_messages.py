@@ -32,7 +32,8 @@ def message_key_prefix(text: bytes) -> bytes:
         raise ErrorReply(f"ERR channel name is limited to {CHANNEL_BYTES_MAX} bytes")
     # Empty braces are not a hash tag, so insert a zero byte before a leading `}`. A leading zero
     # byte is escaped the same way.
-    return MESSAGES + b"\0" * (text[:1] in (b"}", b"\0")) + text
+    escape = b"\0" if text[:1] in (b"}", b"\0") else b""
+    return MESSAGES + escape + text
 
 
 def channel_prefix(channel: bytes) -> bytes:

@@ -112,7 +112,8 @@ class Stream(Value):
         first = self.first
         if entry > self.last or FIRST < self.deleted >= first or entry > first:
             return UNKNOWN
-        return self.added - len(self) + (entry == first)
+        removed = self.added - len(self)
+        return removed + 1 if entry == first else removed
 
     def lag(self, group: Group) -> int | None:
         """Return the number of entries that the group has not read, or None if it is unknown."""

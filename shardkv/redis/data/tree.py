@@ -57,7 +57,8 @@ class Leaf:
             return
         for key, (value, _) in changes.items():
             at = bisect_left(keys, key)
-            stop = at + (at < len(keys) and keys[at] == key)
+            is_present = at < len(keys) and keys[at] == key
+            stop = at + 1 if is_present else at
             keys[at:stop], values[at:stop] = ((), ()) if value is None else ((key,), (value,))
 
 

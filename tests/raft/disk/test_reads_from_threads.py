@@ -107,11 +107,22 @@ def test_close_waits_for_a_thread_that_is_inside_leveldb(tmp_path: Path) -> None
         closing = asyncio.create_task(db.close())
         for _ in range(20):  # An idle database closes in fewer iterations.
             await asyncio.sleep(0)
-        later = db._shared_get is None and read_kept(db)
+        later = db._is_closing and read_kept(db)
         may_leave.set()
         await closing
 
         assert (await reading, later) == (b"open", "unavailable")
+
+    asyncio.run(main())
+
+
+def test_a_read_that_close_overtakes_does_not_enter_leveldb(tmp_path: Path) -> None:
+    async def main() -> None:
+        db = LevelDB.create(tmp_path)
+        await db.close()
+        db._is_closing = False  # The reader saw this value just before it was preempted.
+
+        assert read_kept(db) == "unavailable"
 
     asyncio.run(main())
 

@@ -139,10 +139,8 @@ def _branches(target: Target, series: str, names: list[SegmentName]) -> list[lis
 def _compare(target: Target, a: Point, b: Point) -> int:
     """Return how far the logs of `a` are ahead of those of `b`, or 0 if that is unknown."""
     with suppress(BackupDamaged, IndexError):  # A series may be empty.
-        ours, tdescendants = (one.series.header(target, one.at) for one in (a, b))
-        other = {
-            one.gid: one for one in tdescendants.positions if ours.cluster == tdescendants.cluster
-        }
+        ours, theirs = (one.series.header(target, one.at) for one in (a, b))
+        other = {one.gid: one for one in theirs.positions if ours.cluster == theirs.cluster}
         pairs = [(one, other.get(one.gid, one)) for one in ours.positions]
         # A recovery changes the UUID and raises the term, but may lose entries.
         return sum(x.index - y.index if x.uuid == y.uuid else x.term - y.term for x, y in pairs)
@@ -208,8 +206,14 @@ def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
                 every = header.every if header else every
                 if header and header.deletes:
                     deletes.add(segments.read(target, series.name, name), last, summary)
-                if header and header.starts and last and _skips_entries(target, last, header):
-                    summary.unlogged.extend([last] * (last not in summary.unlogged))
+                if (
+                    header
+                    and header.starts
+                    and last
+                    and _skips_entries(target, last, header)
+                    and last not in summary.unlogged
+                ):
+                    summary.unlogged.append(last)
                 if name.time is not None:
                     last = Point(series, at, name.time)
                     summary.points.append(name.time)

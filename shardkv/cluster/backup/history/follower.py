@@ -165,7 +165,8 @@ class Follower:
                 await self._poll()
         except Exception as error:
             self._on_problem(describe_or_raise(error))
-            self._failure_count += isinstance(error, OSError)
+            if isinstance(error, OSError):
+                self._failure_count += 1
         if self._failure_count > failures and self._loop.time() >= self._next_prune:
             self._next_prune = self._loop.time() + RECORD_SECONDS
             self._in_background("prune", self._prune(self.problem + self._last_failure))

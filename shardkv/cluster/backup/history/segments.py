@@ -54,7 +54,8 @@ class SegmentName(NamedTuple):
 
     def __str__(self) -> str:
         time = "" if self.time is None else f"-{format_compact(self.time)}"
-        return f"{self.number:08}{time}{'-noted' * self.is_noted}.segment"
+        noted = "-noted" if self.is_noted else ""
+        return f"{self.number:08}{time}{noted}.segment"
 
     @classmethod
     def parse(cls, name: str) -> Self | None:

@@ -111,6 +111,8 @@ def _parse_clock(found: re.Match[str]) -> time:
     if found["half"]:
         if not 1 <= hour <= 12:
             raise ValueError("must have an hour from 1 to 12 with am or pm")
-        hour = hour % 12 + 12 * (found["half"].lower() == "pm")
+        hour %= 12
+        if found["half"].lower() == "pm":
+            hour += 12
     microsecond = int((found["fraction"] or ".")[1:7].ljust(6, "0"))
     return time(hour, int(found["minute"]), int(found["second"] or 0), microsecond)

@@ -96,7 +96,8 @@ class KeyIndex:
             end = KEYS_END
         if start >= end or count_max <= 0:
             return []
-        self._queue_lookups += is_queue
+        if is_queue:
+            self._queue_lookups += 1
         found = self.pages.keys(start, end, reverse, count_max)
         if found is not None:
             self.hits += 1

@@ -39,7 +39,7 @@ from shardkv.client.txn.coordinator import (
 )
 from shardkv.client.txn.snapshots import LockedSnapshot
 from shardkv.client.txn.transaction import split_by_shard
-from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, possibly_applied
 from shardkv.protocol.commands import (
     Addition,
     BatchWrite,
@@ -481,7 +481,7 @@ def test_prepare_timeout_before_commit_fails_definitely() -> None:
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
-                reply = [OutcomeUnknown("request timed out (n2): the write may have been applied")]
+                reply = [possibly_applied("request timed out (n2)")]
                 now = 2.0
 
     assert isinstance(step.outcome, Unavailable)

@@ -41,6 +41,9 @@ from shardkv.errors import (
     Unavailable,
     ValueTooLong,
     VersionMismatch,
+    not_applied,
+    possibly_applied,
+    unavailable,
 )
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
 from shardkv.transactions import TxnResult
@@ -54,7 +57,7 @@ KEYS = (b"1a", b"3a", b"0a", b"2a")
 WRITES = tuple(BatchWrite(Op.PUT, key) for key in KEYS)
 CHECKS = tuple(Check(CheckKind.AT_LEAST, key, 0) for key in KEYS)
 RESULT = TxnResult((11, 13, 10, 12), (None,) * 4)
-DENIED, SILENCE = PermissionDenied("denied"), Unavailable("no leader: nothing was done")
+DENIED, SILENCE = PermissionDenied("denied"), not_applied("no leader")
 CONFLICT, NOT_FOUND = Answer(Code.LOCK_CONFLICT), Answer(Code.TRANSACTION_NOT_FOUND)
 MOVED = Answer(Code.SHARD_NOT_LOCAL, (2,))
 STEPS_MAX = 1000
@@ -298,7 +301,9 @@ def test_the_backoff_grows_to_its_limit_and_ends_at_the_deadline():
 def test_a_timeout_names_the_last_obstacle():
     for checks, reply, cause in (
         (CHECKS, SILENCE, "no leader"),
-        (CHECKS, OutcomeUnknown("the write may have been applied: lost"), "lost"),
+        (CHECKS, possibly_applied("lost"), "lost"),
+        (CHECKS, unavailable("n2 is down"), "n2 is down"),
+        (CHECKS, Unavailable("closed"), "closed"),
         (CHECKS, MOVED, "the transaction's shards moved during the attempt"),
         (CHECKS[:2], CONFLICT, "another transaction held '3a', '3a', '2a'"),
         (CHECKS, CONFLICT, "another transaction held '3a', '3a', '2a' ..."),
