@@ -45,7 +45,8 @@ class Refused(RpcError):
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class Unknown(RpcError):
@@ -64,7 +65,8 @@ class CannotListen(OSError):
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(f"cannot listen on {address}: {reason}")
-        self.address, self.reason = address, reason
+        self.address = address
+        self.reason = reason
 
 
 EPHEMERAL_PORT_MIN: Final = 32768

@@ -34,7 +34,8 @@ OUTCOMES: Final = (
 def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> Callable[..., None]:
     """Return a replacement for the test function of `item`."""
     test, config = item.obj, item.config
-    seed, count = config.option.shardkv_seed, config.option.shardkv_seeds or count
+    seed = config.option.shardkv_seed
+    count = config.option.shardkv_seeds or count
     seeds = range(1, count + 1) if seed is None else [seed]
 
     def play(call: Callable[[], object], seed: int, plan: Plan | None) -> Outcome:

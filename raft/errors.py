@@ -89,7 +89,8 @@ class Compacted(RaftError):
 
     def __init__(self, index: Index, first: Index) -> None:
         super().__init__(f"index {index} is compacted; the log starts at {first}")
-        self.index, self.first = index, first
+        self.index = index
+        self.first = first
 
 
 class BadMessage(RaftError):

@@ -74,7 +74,8 @@ def join_command(view: View, join: Join) -> Join | RestoreConfig:
     after = dry_run(view, join)
     if not isinstance(after, View):
         return join
-    new, owners = [group.gid for group in join.groups], list(view.config.shards)
+    new = [group.gid for group in join.groups]
+    owners = list(view.config.shards)
     moved = [to for old, to in zip(owners, after.config.shards, strict=True) if old != to]
     if NO_GROUP in owners or set(moved) <= set(new):
         return join

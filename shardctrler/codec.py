@@ -201,7 +201,8 @@ def _parse_config(values: list[Any]) -> ShardConfig:
     number, shards, groups, previous, departed, abandoned, lost = fields[:7]
     owners = tuple(parse_group_id(gid) for gid in parse_list(shards))
     holders = tuple(parse_group_id(gid) for gid in parse_list(previous, len(owners)))
-    active, departed_groups = _parse_group_infos(groups), _parse_group_infos(departed)
+    active = _parse_group_infos(groups)
+    departed_groups = _parse_group_infos(departed)
     if not owners or any(gid and gid not in active for gid in owners):
         raise BadConfig("a shard's owner is not among the groups")
     if any(gid in active for gid in departed_groups):

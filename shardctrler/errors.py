@@ -29,7 +29,8 @@ class ChangeRefused(ShardCtrlerError):
 
     def __init__(self, code: Code, details: tuple[int, ...] = ()) -> None:
         super().__init__(_MESSAGES[code].format(*details))
-        self.code, self.details = code, details
+        self.code = code
+        self.details = details
 
 
 class PermissionDenied(ShardCtrlerError):
@@ -59,7 +60,8 @@ class NoSuchConfig(ShardCtrlerError):
 
     def __init__(self, number: ConfigNumber, newest: ConfigNumber) -> None:
         super().__init__(f"there is no configuration {number} yet; the newest is {newest}")
-        self.number, self.newest = number, newest
+        self.number = number
+        self.newest = newest
 
 
 class SessionRefused(ShardCtrlerError):
@@ -70,7 +72,8 @@ class SessionRefused(ShardCtrlerError):
 
     def __init__(self, code: Code, details: tuple[int, ...] = ()) -> None:
         super().__init__(_MESSAGES[code].format(*details))
-        self.code, self.details = code, details
+        self.code = code
+        self.details = details
 
 
 class Unavailable(ShardCtrlerError):

@@ -261,7 +261,9 @@ class NotOneShard(InvalidArgument):
             f"{why}. Use a common {{tag}} to put keys in one shard, as in {{user:7}}name and "
             "{user:7}mail"
         )
-        self.operation, self.shard, self.first = operation, shard, first
+        self.operation = operation
+        self.shard = shard
+        self.first = first
 
 
 class TransactionCount(InvalidArgument):
@@ -327,7 +329,8 @@ class CheckFailed(ShardKVError):
     def __init__(self, check: int, version: KeyVersion) -> None:
         state = f"at version {version}" if version else "absent (version 0)"
         super().__init__(f"check {check} of the transaction failed: its key is {state}")
-        self.check, self.version = check, version
+        self.check = check
+        self.version = version
 
 
 class LockLost(ShardKVError):
@@ -390,7 +393,9 @@ class WrongGroup(ShardKVError):
 
     def __init__(self, shard: ShardId, group: GroupId, config_number: ConfigNumber) -> None:
         super().__init__(f"group {group} does not serve shard {shard} in config {config_number}")
-        self.shard, self.group, self.config_number = shard, group, config_number
+        self.shard = shard
+        self.group = group
+        self.config_number = config_number
 
 
 class ShardNotReady(ShardKVError):
@@ -405,8 +410,10 @@ class ShardNotReady(ShardKVError):
             f"shard {shard} is still migrating from group {source} to group {group} in config "
             f"{config_number}"
         )
-        self.shard, self.group = shard, group
-        self.config_number, self.source = config_number, source
+        self.shard = shard
+        self.group = group
+        self.config_number = config_number
+        self.source = source
 
 
 class Overloaded(ShardKVError):
@@ -421,7 +428,8 @@ class Overloaded(ShardKVError):
 
     def __init__(self, what: str, retry_seconds: float = RETRY_SECONDS) -> None:
         super().__init__(f"{what}; retry in {retry_seconds:g} s")
-        self.what, self.retry_seconds = what, retry_seconds
+        self.what = what
+        self.retry_seconds = retry_seconds
 
 
 class TooManyLogins(Overloaded):
@@ -464,7 +472,8 @@ class DiskFull(ShardKVError):
             )
         text += ". Too few free inodes or damaged data files have the same effect"
         super().__init__(text)
-        self.shard, self.group = shard, group
+        self.shard = shard
+        self.group = group
 
 
 class Unavailable(ShardKVError):
@@ -544,7 +553,8 @@ class TooStale(ShardKVError):
             f"no replica is known to be at most {max_age:g} s old: {known}, and no leader is "
             "responding"
         )
-        self.max_age, self.age = max_age, age
+        self.max_age = max_age
+        self.age = age
 
 
 class RequestShed(Overloaded, Unavailable):
@@ -583,7 +593,8 @@ class NotEnoughReplicas(OutcomeUnknown):
         self, reason: str, confirmed: int | None = None, required: int | None = None
     ) -> None:
         super().__init__(f"the write is committed on a majority of the replicas, but {reason}")
-        self.confirmed, self.required = confirmed, required
+        self.confirmed = confirmed
+        self.required = required
 
 
 class SessionError(ShardKVError):
@@ -649,7 +660,8 @@ class StepRefused(ShardKVError):
 
     def __init__(self, code: Code, details: tuple[int, ...]) -> None:
         super().__init__(f"step rejected: {code.name} {details}")
-        self.code, self.details = code, details
+        self.code = code
+        self.details = details
 
 
 class PermissionDenied(ShardKVError):

@@ -395,7 +395,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
             into = isinstance(path1, str) and isinstance(path2, str)
             into = into and (trailing_sep(path2) or self.isdir(path2))
             path1, path2 = self._copy_pairs(path1, path2, into, recursive, maxdepth)
-        names, targets = self._strip_protocol(path1), self._strip_protocol(path2)
+        names = self._strip_protocol(path1)
+        targets = self._strip_protocol(path2)
         after = {name: set[str]() for name in names}
         checked = _check_distinct_targets(names, targets, self.isdir)
         for name, target in zip(names, checked, strict=True):
@@ -406,7 +407,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         except CycleError:
             raise ValueError("cannot copy or move files onto each other in a cycle") from None
         pairs = sorted(zip(names, targets, strict=True), key=lambda pair: order[pair[0]])
-        path1, path2 = [name for name, _ in pairs], [target for _, target in pairs]
+        path1 = [name for name, _ in pairs]
+        path2 = [target for _, target in pairs]
         on_error = on_error or ("ignore" if recursive else "raise")
         super().copy(path1, path2, on_error=on_error, **kwargs)
 

@@ -35,7 +35,9 @@ class LocalFirstTransport:
     """
 
     def __init__(self, remote: Transport, port: GrpcServer, methods: Collection[str]) -> None:
-        self._remote, self._port, self._methods = remote, port, methods
+        self._remote = remote
+        self._port = port
+        self._methods = methods
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         port = self._port

@@ -39,7 +39,8 @@ class CallError(Exception):
 
     def __init__(self, code: StatusCode, details: str) -> None:
         super().__init__(code, details)
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
 
     def code(self) -> StatusCode:
         return self._code

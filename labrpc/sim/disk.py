@@ -90,7 +90,9 @@ class _JournalEntry:
     def __init__(
         self, batch: Sequence[Write], durable: bool, original: Sequence[tuple[bytes, Any]] = ()
     ) -> None:
-        self.batch, self.durable, self.original = batch, durable, original
+        self.batch = batch
+        self.durable = durable
+        self.original = original
 
     def assert_unchanged(self) -> None:
         """Assert that no lazily encoded row has changed since it was written.
@@ -377,7 +379,8 @@ class DriveImage:
     """The durable contents of a drive at one point in time."""
 
     def __init__(self, volumes: dict[str, dict[bytes, bytes]], records: dict[str, bytes]) -> None:
-        self.volumes, self.records = volumes, records
+        self.volumes = volumes
+        self.records = records
 
 
 class SimDisk:
@@ -387,7 +390,9 @@ class SimDisk:
     backpressure: "asyncio.Future[None] | None" = None  # set by the backlog, or by a test
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
-        self._drive, self._name, self._volume = drive, name, volume
+        self._drive = drive
+        self._name = name
+        self._volume = volume
         self._rows = SortedRows(dict(volume.base))
         self._queued: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._in_flight: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
@@ -574,7 +579,8 @@ class SimSlot:
     """A `Slot`: a small record that is overwritten in place and may be torn by a crash."""
 
     def __init__(self, drive: SimDrive, name: str) -> None:
-        self._drive, self._name = drive, name
+        self._drive = drive
+        self._name = name
         self._waiting: list[tuple[bytes, asyncio.Future[None]]] = []
         self._dead = False
 

@@ -41,7 +41,9 @@ class Resolver(Generic[P]):
         book: AddressBook,
         on_wrong_peer: Callable[[], None],
     ) -> None:
-        self._stale, self._process, self._book = stale, process, book
+        self._stale = stale
+        self._process = process
+        self._book = book
         self._on_wrong_peer = on_wrong_peer
         self._misdirected: dict[Address, tuple[P, float]] = {}  # with the time of the connection
 

@@ -86,7 +86,8 @@ class LabEnd:
     """A client's endpoint for calls to one server."""
 
     def __init__(self, network: "LabNetwork", name: Hashable) -> None:
-        self._network, self.name = network, name
+        self._network = network
+        self.name = name
 
     def call(self, method: str, body: bytes) -> "asyncio.Future[bytes | None]":
         """Make a call. The future yields the response, or None for an unknown outcome."""

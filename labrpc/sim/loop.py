@@ -73,7 +73,9 @@ class _Handle(asyncio.Handle):
     _repr = _source_traceback = None  # used only in debug mode, so not set per handle
 
     def __init__(self, call: tuple[Any, ...], context: Context) -> None:
-        self.call, self._context, self._cancelled = call, context, False
+        self.call = call
+        self._context = context
+        self._cancelled = False
 
     def cancel(self) -> None:
         self._cancelled = True
@@ -90,8 +92,12 @@ class _Timer(asyncio.TimerHandle):
     _repr = _source_traceback = None
 
     def __init__(self, when: float, call: tuple[Any, ...], loop: Any, context: Context) -> None:
-        self.call, self._context, self._cancelled = call, context, False
-        self._when, self._scheduled, self._loop = when, True, loop
+        self.call = call
+        self._context = context
+        self._cancelled = False
+        self._when = when
+        self._scheduled = True
+        self._loop = loop
 
     def cancel(self) -> None:
         if self._scheduled and not self._cancelled:
@@ -255,7 +261,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         Each iteration runs the ready callbacks, and callbacks that they schedule run in the next
         one. When none is ready, the clock jumps to the next timer.
         """
-        ready, pop, suspended = self._ready, heapq.heappop, self._suspended
+        ready = self._ready
+        pop = heapq.heappop
+        suspended = self._suspended
         popleft, cpus = ready.popleft, self._cpus
         due = self._now + RESOLUTION_SECONDS
         turns_without_time = 0

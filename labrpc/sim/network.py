@@ -120,7 +120,8 @@ class _Link:
     )
 
     def __init__(self, rng: Random, faults: Faults) -> None:
-        self.rng, self._random = rng, rng.random
+        self.rng = rng
+        self._random = rng.random
         self.own_faults = False
         self.cut = self.retransmits = False
         self.stalled: list[Callable[[], None]] = []  # requests to send when the link is repaired
@@ -308,7 +309,8 @@ class SimTransport:
     """One process's endpoint in the network. It implements `labrpc.transport.Transport`."""
 
     def __init__(self, network: SimNetwork, address: Address) -> None:
-        self.network, self.address = network, address
+        self.network = network
+        self.address = address
         self.context = copy_context()
         """The context for handlers, so that they belong to this process instead of the sender."""
         self.alive = True
@@ -378,7 +380,8 @@ class SimTransport:
     async def is_unreachable(self, to: str, ping: bytes) -> bool:
         """See `GrpcTransport.is_unreachable`. Lost packets cause false reports; pauses do not."""
         peer, network = Address(to), self.network
-        out, back = network.link(self.address, peer), network.link(peer, self.address)
+        out = network.link(self.address, peer)
+        back = network.link(peer, self.address)
         round_trip = out.faults.delay_seconds_max + back.faults.delay_seconds_max
         for _ in range(2):
             self.channel(peer).send(ping)
@@ -448,7 +451,8 @@ class SimTransport:
         """
         if self._peer_down is None or (peer, False) not in self._channels:
             return
-        out, back = self.network.link(self.address, peer), self.network.link(peer, self.address)
+        out = self.network.link(self.address, peer)
+        back = self.network.link(peer, self.address)
         if out.should_drop() or back.should_drop():
             return
         loop = asyncio.get_running_loop()
@@ -514,7 +518,10 @@ class _Call:
     def __init__(
         self, caller: SimTransport, to: Address, method: str, body: bytes, timeout: float
     ) -> None:
-        self.caller, self.to, self.method, self.body = caller, to, method, body
+        self.caller = caller
+        self.to = to
+        self.method = method
+        self.body = body
         self.loop = asyncio.get_running_loop()
         self.response: asyncio.Future[bytes] = self.loop.create_future()
         self.described = describe_caller(caller.address, method, self.loop.time() + timeout)
@@ -610,7 +617,8 @@ class SimChannel:
     """A one-way channel to one peer. It implements `labrpc.transport.Channel`."""
 
     def __init__(self, source: SimTransport, to: Address) -> None:
-        self._source, self._to = source, to
+        self._source = source
+        self._to = to
         self._loop = asyncio.get_running_loop()
         self._link = source.network.link(source.address, to)
         self.queued_bytes = 0  # accepted but not yet transmitted

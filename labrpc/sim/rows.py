@@ -72,7 +72,10 @@ class SortedRows:
     def put(self, batch: Sequence[Write]) -> None:
         if self._shared:
             self._rows, self._keys, self._shared = dict(self._rows), list(self._keys), False
-        rows, keys, size, tracked = self._rows, self._keys, self.size, self._totals is not None
+        rows = self._rows
+        keys = self._keys
+        size = self.size
+        tracked = self._totals is not None
         for key, value in batch:
             before = rows.get(key)
             if value is None:
@@ -98,7 +101,9 @@ class SortedRows:
     def snapshot(self) -> "SortedRows":
         """Return a snapshot that later writes do not affect. It costs O(1) until the next write."""
         view = object.__new__(SortedRows)
-        view._rows, view._keys, view.size = self._rows, self._keys, self.size
+        view._rows = self._rows
+        view._keys = self._keys
+        view.size = self.size
         view._shared = self._shared = True
         return view
 
@@ -112,10 +117,14 @@ class UnreadableRows(SortedRows):
         corrupted: dict[bytes, None] | None,
         fail: Callable[[bytes], NoReturn],
     ) -> None:
-        self._rows, self._keys, self._shared = rows._rows, rows._keys, rows._shared
+        self._rows = rows._rows
+        self._keys = rows._keys
+        self._shared = rows._shared
         self.size = rows.size
-        self._totals, self._prefix_bytes = rows._totals, rows._prefix_bytes
-        self._corrupted, self._fail = corrupted, fail
+        self._totals = rows._totals
+        self._prefix_bytes = rows._prefix_bytes
+        self._corrupted = corrupted
+        self._fail = fail
 
     def get(self, key: bytes) -> bytes | None:
         if self._corrupted is None or key in self._corrupted:
@@ -148,7 +157,9 @@ class UnreadableRows(SortedRows):
 
     def readable(self) -> SortedRows:
         rows = object.__new__(SortedRows)
-        rows._rows, rows._keys, rows._shared = self._rows, self._keys, self._shared
+        rows._rows = self._rows
+        rows._keys = self._keys
+        rows._shared = self._shared
         rows.size = self.size
         rows._totals, rows._prefix_bytes = self._totals, self._prefix_bytes
         return rows

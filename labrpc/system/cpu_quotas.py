@@ -45,7 +45,8 @@ class CpuQuotas:
     """
 
     def __init__(self, groups: Path = _OWN_CGROUPS, root: Path = _CGROUP_ROOT) -> None:
-        self._groups, self._root = groups, root
+        self._groups = groups
+        self._root = root
         self._locks: dict[Path, int] = {}  # the descriptor of each locked directory
 
     def read(self) -> QuotaUsage:

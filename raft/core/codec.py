@@ -241,7 +241,8 @@ def _decode_vote_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) ->
 def _decode_append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AppendEntries:
     index, prev_term, commit, flat = _parse_array(rest, 4, "append")
     if _are_numbers(index, prev_term, commit) and (index or not prev_term):
-        prev, commit_index = tuple.__new__(EntryId, (index, prev_term)), commit
+        prev = tuple.__new__(EntryId, (index, prev_term))
+        commit_index = commit
     else:  # slow path: report which field is invalid
         prev = _parse_entry_id(index, prev_term)
         commit_index = Index(_parse_number(commit, "commit"))
@@ -317,7 +318,8 @@ def decode_plain_heartbeat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply 
 def _decode_heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> Heartbeat:
     """Decode a heartbeat that confirms a piggybacked read (see also `decode_plain_heartbeat`)."""
     commit, token, urgent, context, at = _parse_array(rest, 5, "heartbeat")
-    commit_index, number = Index(_parse_number(commit, "commit")), _parse_number(token, "token")
+    commit_index = Index(_parse_number(commit, "commit"))
+    number = _parse_number(token, "token")
     read_index = Index(_parse_number(at, "index"))
     is_urgent, read_context = _parse_flag(urgent), _parse_context(context)
     return Heartbeat(s, t, term, commit_index, number, is_urgent, read_context, read_index)
@@ -328,7 +330,8 @@ def _decode_heartbeat_reply(
 ) -> HeartbeatReply:
     """Decode a reply that carries a piggybacked read (see also `decode_plain_heartbeat`)."""
     token, last, urgent, context = _parse_array(rest, 4, "heartbeat reply")
-    number, durable = _parse_number(token, "token"), Index(_parse_number(last, "last"))
+    number = _parse_number(token, "token")
+    durable = Index(_parse_number(last, "last"))
     return HeartbeatReply(s, t, term, number, durable, _parse_flag(urgent), _parse_context(context))
 
 
@@ -351,7 +354,8 @@ def _decode_read_request(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) 
 
 def _decode_read_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: _Fields) -> AnyMessage:
     context, index = _parse_array(rest, 2, "read reply")
-    read_context, number = _parse_context(context), _parse_number(index, "index")
+    read_context = _parse_context(context)
+    number = _parse_number(index, "index")
     if read_context == LEASE_REQUEST:
         return LeaseRequest(s, t, term, number)
     if read_context == LEASE_GRANT:
@@ -408,7 +412,8 @@ def _parse_replica_id(value: Any) -> ReplicaId:
 
 
 def _parse_entry_id(index: Any, term: Any) -> EntryId:
-    valid_index, valid_term = _parse_number(index, "index"), _parse_number(term, "term")
+    valid_index = _parse_number(index, "index")
+    valid_term = _parse_number(term, "term")
     if valid_index == 0 and valid_term != 0:
         raise BadMessage("the place before the first entry has term 0")
     return EntryId(Index(valid_index), Term(valid_term))

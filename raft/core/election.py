@@ -20,7 +20,8 @@ class Candidacy:
     """
 
     def __init__(self, *, pre: bool, transfer: bool = False) -> None:
-        self.pre, self.transfer = pre, transfer
+        self.pre = pre
+        self.transfer = transfer
         self.votes: dict[ReplicaId, bool] = {}
 
     @property

@@ -107,7 +107,10 @@ class State:
         assert log.start.last.index <= applied <= log.last.index, (
             f"applied index {applied} is outside the log [{log.start.last.index}, {log.last.index}]"
         )
-        self.config, self.id, self.log, self.rng = config, id, log, rng
+        self.config = config
+        self.id = id
+        self.log = log
+        self.rng = rng
         self.shared_timeout = shared_timeout
         self.term, self.vote = hard_state
         assert self.term >= log.last.term, "the log is ahead of the term: hard state was lost"

@@ -278,7 +278,9 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
     Raises:
         DataUnusable: The log or the state has lost data that the other depends on.
     """
-    record, start, last = log_store.record(gid), log_store.start(gid), log_store.last(gid)
+    record = log_store.record(gid)
+    start = log_store.start(gid)
+    last = log_store.last(gid)
     data.bind_incarnation(record.incarnation, start.membership)
     applied = data.applied
     if applied.index < start.last.index:
@@ -323,7 +325,8 @@ class OrphanSweep:
             if gid in hosted:
                 self._cursors.pop(gid, None)
                 continue
-            lo, hi = self._cursors.get(gid, rows_prefix(gid, 0)), rows_prefix(GroupId(gid + 1), 0)
+            lo = self._cursors.get(gid, rows_prefix(gid, 0))
+            hi = rows_prefix(GroupId(gid + 1), 0)
             keys, is_last = _garbage_batch(self._disk, lo, hi, rows_max)
             if is_last:
                 keys.append(key)

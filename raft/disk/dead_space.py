@@ -113,7 +113,9 @@ def _find_cut_key(lo: bytes, hi: bytes, size: Size) -> bytes:
 
 def stored_bytes(rows: Sequence[Row], block_bytes: int, *, compressed: bool) -> int:
     """Estimate the space that consecutive rows occupy in a table."""
-    total, block, previous = 0, bytearray(), b""
+    total = 0
+    block = bytearray()
+    previous = b""
     for number, (key, value) in enumerate(rows, 1):
         shared = _shared_bytes(previous, key) if block and number % RESTART_ROWS else 0
         overhead = zlib.crc32(key).to_bytes(ROW_BYTES)  # compresses like a sequence number

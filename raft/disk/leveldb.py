@@ -470,7 +470,8 @@ class LevelDB:
             return []
         layers: list[tuple[Batch, list[bytes]]] = []
         if not self._buffer.is_empty:
-            start, stop = min(lo for lo, _ in ranges), max(hi for _, hi in ranges)
+            start = min(lo for lo, _ in ranges)
+            stop = max(hi for _, hi in ranges)
             layers = self._buffer.layers_in(start, stop)
         found, started = [], thread_time()
         try:

@@ -195,7 +195,9 @@ class LevelDBSnapshot:
         on_close: Callable[[], None],
         large: LargeValues,
     ) -> None:
-        self._snapshot, self._batches, self._fail = snapshot, batches, fail
+        self._snapshot = snapshot
+        self._batches = batches
+        self._fail = fail
         self._large = large
         self._on_close: Callable[[], None] | None = on_close
 

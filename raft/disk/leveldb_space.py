@@ -222,7 +222,9 @@ class DatabaseSpace:
         Raises:
             CompactionDeferred: A snapshot is open, or the disk has too little free space.
         """
-        parts, lo, hi = self._parts, piece.starts[0], piece.end
+        parts = self._parts
+        lo = piece.starts[0]
+        hi = piece.end
         self._check_directory()
         self._check_snapshots()
 

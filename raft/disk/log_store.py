@@ -359,7 +359,8 @@ class LogStore:
         """
         group = self._groups.pop(gid)
         highest = self._dropped[gid] = max(group.record.replica, self.tombstone(gid))
-        tombstone_key, range_key = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
+        tombstone_key = group_key(TOMBSTONE, gid)
+        range_key = group_key(DROPPED_RANGE, gid)
         end = group.tail.last.index + 1
         rows: list[Write] = [
             (tombstone_key, encode_number(tombstone_key, highest)),
@@ -436,7 +437,8 @@ class LogStore:
             Index(last.index + 1), term, EntryKind.MEMBERSHIP, encode_membership(membership)
         )
         group.record, group.hard_state = record, HardState(term)
-        key, used = group_key(TOMBSTONE, gid), max(old.replica, self.tombstone(gid))
+        key = group_key(TOMBSTONE, gid)
+        used = max(old.replica, self.tombstone(gid))
         self._dropped[gid] = ReplicaId(used)
         rows: list[Write] = [
             (group_key(REPLICA, gid), encode_replica(record)),
@@ -637,7 +639,9 @@ class LogStore:
         return peek_entry(gid, index, self._disk.get(entry_key(gid, index)))
 
     def _load_entries(self, group: GroupLog) -> Iterator[Entry]:
-        gid, chain, expected = group.record.gid, group.start.chain, group.first
+        gid = group.record.gid
+        chain = group.start.chain
+        expected = group.first
         term = group.start.meta.last.term
         group.totals, group.base_total, group.loaded = array("Q"), 0, False
         last = group.tail.last.index

@@ -130,7 +130,9 @@ class PromiseSlots(NamedTuple):
 def find_promise(slots: Sequence[Slot]) -> PromiseSlots:
     """Read both slots and choose the newer valid promise."""
     raws = [slot.read() for slot in slots]
-    best, at, valid = None, 1, 0
+    best = None
+    at = 1
+    valid = 0
     for number, raw in enumerate(raws):
         promise = decode_promise(raw)
         if promise is not None:
@@ -166,7 +168,8 @@ class PromiseWriter:
         found: PromiseSlots,
         write_number: int,
     ) -> None:
-        self._slots, self._identity = slots, identity
+        self._slots = slots
+        self._identity = identity
         self._slot = found.slot
         # The tickets of the last promise started and of the last durable one.
         self._sequence = found.promise.sequence if found.promise is not None else 0

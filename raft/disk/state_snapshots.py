@@ -99,7 +99,8 @@ class _PrefixReader:
     """A view of the rows under a key prefix, with the prefix removed."""
 
     def __init__(self, rows: Reader, prefix: bytes) -> None:
-        self._rows, self._prefix = rows, prefix
+        self._rows = rows
+        self._prefix = prefix
 
     def get(self, key: bytes) -> bytes | None:
         return self._rows.get(self._prefix + key)
@@ -125,11 +126,14 @@ class StagedSnapshot:
         switch_to: "Callable[[StagedSnapshot], Coroutine[object, object, None]]",
         abort: "Callable[[StagedSnapshot], None]",
     ) -> None:
-        self.meta, self.number = meta, number
+        self.meta = meta
+        self.number = number
         self.complete = False
         """Whether the final chunk has arrived and the whole stream is verified."""
-        self._prefix, self._disk = prefix, disk
-        self._switch_to, self._abort = switch_to, abort
+        self._prefix = prefix
+        self._disk = disk
+        self._switch_to = switch_to
+        self._abort = abort
         self._rows = 0
         self._last_key: bytes | None = None
         self._digest = _NO_DIGEST
@@ -165,7 +169,9 @@ class StagedSnapshot:
             prefix = self._prefix
             self._disk.write([(prefix + key, value) for key, value in rows])
             self._last_key = rows[-1][0]
-        self._rows, self._digest, self.complete = count, digest, final
+        self._rows = count
+        self._digest = digest
+        self.complete = final
 
     async def install(self) -> None:
         """Make the staged rows the replica's state. The change is durable on return."""

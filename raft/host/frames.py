@@ -64,7 +64,9 @@ class FrameCodec:
     """
 
     def __init__(self, cluster: bytes, node: NodeId, address: str) -> None:
-        self._cluster, self._node, self._address = cluster, node, address
+        self._cluster = cluster
+        self._node = node
+        self._address = address
         self._packer = msgpack.Packer(use_bin_type=True)
         self.has_disk_space: Callable[[], bool] = lambda: True
         """Returns whether this node's disk has space for client writes. Sent in every frame."""

@@ -159,7 +159,8 @@ class Host:
         compaction: CompactionConfig | None = None,
         leases: LeaseOptions | None = None,
     ) -> None:
-        self.node, self.address = node, address
+        self.node = node
+        self.address = address
         self.replicas: dict[GroupId, Replica] = {}
         self.entry_cache: Final = EntryCache(config.cache_bytes_max)
         """The entry cache shared by the logs of all replicas."""
@@ -684,7 +685,8 @@ class Host:
         if replica.stop_reason is not None:
             return False
         gid, config = replica.gid, self._compaction
-        start, last = replica.core.log.start.last.index, replica.core.log.last.index
+        start = replica.core.log.start.last.index
+        last = replica.core.log.last.index
         bytes_max = self._log_bytes_max(replica)
         if last - start <= config.log_entries_max and self._log_store.bytes(gid) <= bytes_max:
             return False

@@ -149,7 +149,9 @@ class ReadBarriers:
         if self._timer is not None:
             self._timer.cancel()
         rounds = [self.waiting, *self.in_flight.values(), *(futures for _, futures in self.ready)]
-        self.waiting, self.in_flight, self.ready = [], {}, []
+        self.waiting = []
+        self.in_flight = {}
+        self.ready = []
         for futures in rounds:
             for future in futures:
                 if not future.done():

@@ -161,7 +161,9 @@ class Replica:
         tracer: EntryTracer | None = None,
     ) -> None:
         self.record = record
-        self.gid, self.uuid, self.id = record.gid, record.uuid, record.replica
+        self.gid = record.gid
+        self.uuid = record.uuid
+        self.id = record.replica
         self.core = core
         self.store = store
         self.stop_reason: str | None = None

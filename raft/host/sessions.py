@@ -116,7 +116,8 @@ class SessionRowDamaged(StopReplica):
             f"cannot decode session record {key.hex()} ({len(row)} bytes, starting with "
             f"{row[:16].hex()})"
         )
-        self.key, self.row = key, row
+        self.key = key
+        self.row = row
 
 
 def digest(*parts: bytes) -> bytes:

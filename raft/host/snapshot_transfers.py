@@ -88,11 +88,14 @@ class SnapshotTransfers:
         guarded: Callable[[Callable[[], object]], None],
         spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"],
     ) -> None:
-        self._gid, self._id = gid, replica
+        self._gid = gid
+        self._id = replica
         self._core = core
         self._store = store
-        self._post, self._wake = post, wake
-        self._run_guarded, self._spawn = guarded, spawn
+        self._post = post
+        self._wake = wake
+        self._run_guarded = guarded
+        self._spawn = spawn
         self._loop = asyncio.get_running_loop()
         self.pacer: Pacer | None = None
         """The budget to which chunks are charged. Only those of optional moves wait for it."""

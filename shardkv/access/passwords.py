@@ -69,7 +69,9 @@ class PasswordChecker:
     """
 
     def __init__(self, run_in_thread: RunInThread, now: Callable[[], float], key: bytes) -> None:
-        self._run_in_thread, self._now, self._key = run_in_thread, now, key
+        self._run_in_thread = run_in_thread
+        self._now = now
+        self._key = key
         self._guesses = GuessCounters()
         self._counted: dict[tuple[bytes, str], None] = {}
         # There are two caches so that a flood of wrong passwords cannot evict the correct ones.

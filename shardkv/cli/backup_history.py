@@ -60,7 +60,9 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
     """Run `backup --follow` until SIGINT or SIGTERM, and then make a last point."""
 
     async def work() -> int:
-        loop, deadline, follower = asyncio.get_running_loop(), asyncio.timeout(None), None
+        loop = asyncio.get_running_loop()
+        deadline = asyncio.timeout(None)
+        follower = None
 
         def stop() -> None:
             if deadline.when() is None:
@@ -112,7 +114,8 @@ async def _started(
         warning = "no new point: still waiting for the target or the cluster in order to start"
         timer = asyncio.get_running_loop().call_later(SLOW_SECONDS, report, warning)
         stack.callback(timer.cancel)
-        target, tag = await with_deadline(offload(partial(_target, place))), b""
+        target = await with_deadline(offload(partial(_target, place)))
+        tag = b""
         if isinstance(target, LocalTarget):
             tag = await with_deadline(offload(partial(stack.enter_context, target.locked())))
         client, conn = await stack.enter_async_context(connect_controller(request, "backup"))
@@ -223,7 +226,8 @@ def _summary_lines(summaries: list[Summary]) -> Iterator[str]:
 
 
 def _selection(delete: RangeDelete) -> str:
-    prefix, start = bytes.fromhex(delete.prefix), bytes.fromhex(delete.start)
+    prefix = bytes.fromhex(delete.prefix)
+    start = bytes.fromhex(delete.start)
     if delete.end is None and (prefix or not start):
         return f"prefix {quoted(prefix)}" if prefix else "all keys"
     end = "the end" if delete.end is None else quoted(bytes.fromhex(delete.end))
@@ -246,7 +250,8 @@ def extract(place: str, directory: Path, at: str | None) -> Manifest:
             cut, header = await replay.extract(target, point, disk, writer)
         assert header.point is not None
         cluster, made = bytes.fromhex(header.cluster), format_time(point.time)
-        saved, config = header.point.settings, catalog.highest_config(target, history, point.series)
+        saved = header.point.settings
+        config = catalog.highest_config(target, history, point.series)
         return writer.finish(cut, cluster=cluster, made=made, settings=saved, highest_config=config)
 
     try:
@@ -339,5 +344,6 @@ async def _scratch_database(parent: Path | None = None) -> AsyncIterator[Disk]:
             finally:
                 await disk.close()
         except (StorageFailed, DataUnusable) as error:  # Their advice is meant for a node.
-            place, cause = quoted(Path(directory).parent), error_text(error.__cause__ or error)
+            place = quoted(Path(directory).parent)
+            cause = error_text(error.__cause__ or error)
             raise refused(f"the disk holding {place} is full or failing: {cause}") from error

@@ -335,7 +335,9 @@ class Cluster:
         status = await self._up.wait()
         if self._relay is not None:
             await self._relay
-        self._extra_nodes, self._nodes, self._up = [], {}, None
+        self._extra_nodes = []
+        self._nodes = {}
+        self._up = None
         return status
 
 
@@ -462,7 +464,9 @@ class Workload:
 
 def key_per_shard() -> dict[int, bytes]:
     """Return a key in each shard, by shard number."""
-    routing, keys, number = SlotRouting(SHARDS), dict[int, bytes](), 0
+    routing = SlotRouting(SHARDS)
+    keys = dict[int, bytes]()
+    number = 0
     while len(keys) < SHARDS:
         key = b"probe/%d" % number
         keys.setdefault(routing(key), key)

@@ -108,7 +108,10 @@ class Explainer:
         outages: Mapping[int, str] = MappingProxyType({}),
     ) -> None:
         self._outages = outages
-        self._seen, self._config, self._report, self._known = seen, config, report, gids
+        self._seen = seen
+        self._config = config
+        self._report = report
+        self._known = gids
         self._health: Mapping[str, NodeHealth] = {
             node.node: node for node in (report.nodes if report is not None else ())
         }
@@ -410,7 +413,8 @@ class Explainer:
         health = self._health.get(node)
         if health is None or self._report is None:
             return f"{node} is not responding"
-        seconds, grace = health.silent_ms // 1000, self._report.grace_ms // 1000
+        seconds = health.silent_ms // 1000
+        grace = self._report.grace_ms // 1000
         text = f"{node} is {health.health}: it has not responded to the controller leader for "
         text += f"{seconds} s"
         if not health.silent_ms:

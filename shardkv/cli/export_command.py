@@ -410,7 +410,8 @@ async def write_rows(
     from shardkv.client.import_export import with_ttls
     from shardkv.redis.segment_export import ATTEMPTS, SegmentExporter
 
-    selection, segments = ExportFilter(store, keep_ttl=keep_ttl), SegmentExporter(store)
+    selection = ExportFilter(store, keep_ttl=keep_ttl)
+    segments = SegmentExporter(store)
 
     async def add(row: ListEntry, ttl: float | None) -> None:
         if is_head(row.value):

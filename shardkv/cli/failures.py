@@ -57,7 +57,9 @@ class Failure(Exception):
 
     def __init__(self, status: Exit, message: str, code: str = "", hint: str = "") -> None:
         super().__init__(message)
-        self.status, self.code, self.hint = status, code or status.name.lower(), hint
+        self.status = status
+        self.code = code or status.name.lower()
+        self.hint = hint
 
 
 class ErrorReport(NamedTuple):

@@ -285,7 +285,8 @@ async def put_rows(
     except asyncio.CancelledError:
         click.echo(f"shardkv import: {importer.progress()}", err=True)
         raise
-    written, seconds = importer.rows - writer.skipped_rows, time.monotonic() - started
+    written = importer.rows - writer.skipped_rows
+    seconds = time.monotonic() - started
     return ImportProgress(written, importer.size, seconds=seconds, omitted=writer.omitted)
 
 

@@ -486,7 +486,8 @@ def merge(
 
     if as_it_is == (value is not None):
         raise click.UsageError("specify exactly one of VALUE and --as-it-is")
-    name, data = key_bytes(key, escaped=escaped), None if value is None else value_bytes(value)
+    name = key_bytes(key, escaped=escaped)
+    data = None if value is None else value_bytes(value)
     version, count = run_on_store(request, lambda kv: merge_seen(kv, name, data, seen), write=True)
     text = f"version {version}, {count} {'sibling' if count == 1 else 'siblings'} merged\n"
     print_result(request, {"version": version, "merged": count}, text)

@@ -151,7 +151,8 @@ async def _list_locks(request: Request) -> None:
             fields = {**text_fields("name", lock.name), **text_fields("value", lock.value)}
             print_json({**fields, "token": lock.token, "waiting": lock.waiting})
         else:
-            name, value = shown(lock.name, KEY_BYTES_MAX), shown(lock.value, KEY_BYTES_MAX)
+            name = shown(lock.name, KEY_BYTES_MAX)
+            value = shown(lock.value, KEY_BYTES_MAX)
             sys.stdout.write(f"{name}\t{value}\t{lock.waiting} waiting\n")
     if more := sum(one.held for one in answers) - len(found):
         click.echo(f"shardkv lock: and {more} more", err=True)

@@ -42,7 +42,8 @@ class LazyGroup(click.Group):
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._table, self._suggestions = table, suggestions or {}
+        self._table = table
+        self._suggestions = suggestions or {}
         self._sections = sections or {"Commands": tuple(table)}
 
     def list_commands(self, ctx: click.Context) -> list[str]:

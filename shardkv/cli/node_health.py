@@ -71,7 +71,8 @@ def availability_percent(nodes: Sequence[NodeLiveness]) -> float:
 def totals(loads: Iterable[NodeLoad]) -> Totals:
     """Sum the request counters of several nodes."""
     reports = list(loads)
-    reads, writes = sum(one.reads for one in reports), sum(one.writes for one in reports)
+    reads = sum(one.reads for one in reports)
+    writes = sum(one.writes for one in reports)
     micros = sum(one.read_us + one.write_us for one in reports)
     average = micros / 1000 / (reads + writes) if reads + writes else None
     return Totals(len(reports), reads, writes, sum(one.rejected for one in reports), average)

@@ -569,7 +569,9 @@ async def _query_cluster(
     from shardkv.cluster.admin.auth_setup import check_join_auth
     from shardkv.diagnosis.survey import call_all
 
-    node, endpoints, files = settings.node, request.addresses(), request.tls()
+    node = settings.node
+    endpoints = request.addresses()
+    files = request.tls()
     tls = files.dialling() if files is not None else None
     found = await discover_at(request, endpoints, tls)
     secret = secret_of(found.cluster)

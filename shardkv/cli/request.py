@@ -289,7 +289,8 @@ class Seconds(ParsedType[float]):
     name = "seconds"
 
     def __init__(self, maximum: float = TIMEOUT_SECONDS_MAX, *, allow_zero: bool = False) -> None:
-        self._maximum, self._allow_zero = maximum, allow_zero
+        self._maximum = maximum
+        self._allow_zero = allow_zero
 
     def parse(self, text: str) -> float:
         found = _SECONDS.fullmatch(text)
@@ -309,7 +310,8 @@ class BoundedInt(ParsedType[int]):
     name = "number"
 
     def __init__(self, low: int, high: int) -> None:
-        self._low, self._high = low, high
+        self._low = low
+        self._high = high
 
     def parse(self, text: str) -> int:
         try:

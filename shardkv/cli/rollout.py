@@ -291,7 +291,9 @@ async def _wait_until_clear(
         Unfinished: There was still an obstacle after `seconds`.
     """
     clock = asyncio.get_running_loop().time
-    deadline, reported, clear = clock() + seconds, "", 0
+    deadline = clock() + seconds
+    reported = ""
+    clear = 0
     while True:
         reason = await obstacle()
         clear = 0 if reason else clear + 1

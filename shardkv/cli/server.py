@@ -184,7 +184,8 @@ def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[st
     Raises:
         ConfigError: The address is invalid, or its port is too high to derive the others.
     """
-    client, where = ADDRESS_DEFAULT if address is None else address, "--address"
+    client = ADDRESS_DEFAULT if address is None else address
+    where = "--address"
     if address is None and "client" in given:
         client, where = given["client"].joined, given["client"].where
     host, port = values.split_address(client, where)

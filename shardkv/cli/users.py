@@ -272,7 +272,9 @@ def add(
         )
     if lifetime is not None and file is None:
         raise usage_error("--expires applies only to tokens; specify --token FILE")
-    token, typed, expires = _new_token(name), None, _expiry(lifetime)
+    token = _new_token(name)
+    typed = None
+    expires = _expiry(lifetime)
 
     def edit(table: UserTable) -> UserTable:
         table = edits.with_new_user(table, name, permissions, certificates)

@@ -79,10 +79,13 @@ class BlockingLists:
     """
 
     def __init__(self, clerk: Clerk, on_loop: LoopCaller, fetch: FetchPages) -> None:
-        self._on_loop, self._fetch = on_loop, fetch
-        self._lists, self._cluster = clerk._internals.lists, clerk.session().cluster
+        self._on_loop = on_loop
+        self._fetch = fetch
+        self._lists = clerk._internals.lists
+        self._cluster = clerk.session().cluster
         engine = clerk._internals.engine
-        self._view, self._seconds = engine.shared.view, engine.resolve_timeout(None)
+        self._view = engine.shared.view
+        self._seconds = engine.resolve_timeout(None)
         self._loop_thread = get_ident()
         self._paused_until = -inf
         self._prefix_paused_until: dict[bytes, float] = {}

@@ -63,9 +63,12 @@ class BlockingTransactions:
         on_loop: LoopCaller,
         unsent: asyncio.Future[Any],
     ) -> None:
-        self._run, self._on_loop, self._unsent = run, on_loop, unsent
+        self._run = run
+        self._on_loop = on_loop
+        self._unsent = unsent
         self._internals = clerk._internals
-        self._cluster, self._hints = self._internals.cluster, self._internals.hints
+        self._cluster = self._internals.cluster
+        self._hints = self._internals.hints
         self._shared = self._internals.engine.shared
         self._engines: dict[str, Transactions] = {}  # By RPC method.
 
@@ -96,13 +99,15 @@ class BlockingTransactions:
     ) -> Sequence[KeyVersion]:
         if once is not None:
             idempotency_key = idempotency_key_from_alias(once, idempotency_key)
-        writes, digest = batch_writes(operations), idempotency_digest(idempotency_key)
+        writes = batch_writes(operations)
+        digest = idempotency_digest(idempotency_key)
         session = check_session(session, self._cluster)
         pending: TransactionPending
         if any(write.ttl_ms is not None for write in writes):
             pending = TtlPending(self._unsent, writes, digest)
         else:
-            batch, started = BatchPending(self._unsent, writes, digest), monotonic()
+            batch = BatchPending(self._unsent, writes, digest)
+            started = monotonic()
             batch.read_session = session
             try:
                 return self._hints.record_writes(writes, self._write_to_one_shard(batch, timeout))

@@ -93,7 +93,9 @@ class Wave:
         rows: Iterator[PutRow],
         session: ReadSession | None,
     ) -> None:
-        self._client, self._put, self._session = client, put, session
+        self._client = client
+        self._put = put
+        self._session = session
         self._loop = asyncio.get_running_loop()
         self._writes: dict[int, BatchWrite] = {}  # The rows that may join a chunk.
         self._others: dict[int, PutRow] = {}
@@ -104,7 +106,8 @@ class Wave:
             try:
                 name = key if type(key) is bytes else to_bytes(key, "key")
                 data = value if type(value) is bytes else to_bytes(value, "value")
-                ttl_ms, size = None if ttl is None else to_ttl_ms(ttl), len(name) + len(data)
+                ttl_ms = None if ttl is None else to_ttl_ms(ttl)
+                size = len(name) + len(data)
             except ShardKVError:
                 name, size = b"", 0  # `put` reports the error.
             if (
@@ -151,7 +154,8 @@ class Wave:
         for shard, gid in engine.locate([*by_shard]).items():
             by_group[gid, view.config.owner(shard)] += by_shard[shard]
         for positions in by_group.values():
-            offsets, end = [0, *accumulate(map(self._sizes.__getitem__, positions))], 0
+            offsets = [0, *accumulate(map(self._sizes.__getitem__, positions))]
+            end = 0
             while (begin := end) < len(positions):
                 fitting = bisect_right(offsets, offsets[begin] + CHUNK_BYTES_MAX) - 1
                 end = min(fitting, begin + TRANSACTION_OPERATIONS_MAX)

@@ -119,14 +119,19 @@ class CallingThread:
     """
 
     def __init__(self, clerk: Clerk, pool: "BlockingPool", on_loop: LoopCaller) -> None:
-        self._clerk, self._pool, self._on_loop = clerk, pool, on_loop
+        self._clerk = clerk
+        self._pool = pool
+        self._on_loop = on_loop
         self._cluster = clerk.session().cluster
-        self._engine, self._hints = clerk._internals.engine, clerk._internals.hints
+        self._engine = clerk._internals.engine
+        self._hints = clerk._internals.hints
         self._seconds = self._engine.resolve_timeout(None)
-        self._tracer, self._contexts = self._engine.shared.tracer, self._engine.shared.contexts
+        self._tracer = self._engine.shared.tracer
+        self._contexts = self._engine.shared.contexts
         self._leaders = self._engine.shared.leaders
         self._threads: set[int] = set()  # Threads that are currently in a call.
-        self._inbox, self._loop_thread = Inbox(), get_ident()
+        self._inbox = Inbox()
+        self._loop_thread = get_ident()
         self._follower_reads = FollowerReads(self._engine.network.rng)
         self._loop = asyncio.get_running_loop()
         self._clock_offset = self._loop.time() - monotonic()  # Sessions use the loop's clock.

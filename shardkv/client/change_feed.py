@@ -125,7 +125,8 @@ class ChangeFeedPoller:
     """Sends the change feed requests of one client's watches."""
 
     def __init__(self, transport: Transport, leaders: Leaders) -> None:
-        self._transport, self._leaders = transport, leaders
+        self._transport = transport
+        self._leaders = leaders
         self._loop = asyncio.get_running_loop()
         self._piggybacked: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
         """For each long poll in flight, the other watches that share it."""

@@ -1641,7 +1641,9 @@ def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
             case Append(key, value, if_version, ttl):
                 op = Op.APPEND
             case Delete(key, if_version):
-                op, value, ttl = Op.DELETE, b"", None
+                op = Op.DELETE
+                value = b""
+                ttl = None
             case _:
                 raise InvalidArgument(
                     f"must be a Put, an Append or a Delete, not {type(operation).__name__}"

@@ -354,7 +354,8 @@ def login_from_environment(environment: Mapping[str, str]) -> Login | None:
     clear = allows_cleartext_login(environment)
     if file := environment.get(TOKEN_FILE):
         return Login(file=Path(file).absolute(), allow_cleartext=clear)
-    token, password = environment.get(TOKEN) or None, environment.get(PASSWORD) or None
+    token = environment.get(TOKEN) or None
+    password = environment.get(PASSWORD) or None
     try:
         if token is not None:
             return parse_login(token, None, None, clear_login=clear)

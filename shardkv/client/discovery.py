@@ -72,7 +72,8 @@ async def find_cluster(
     """
     check_not_simulated()
     loop = asyncio.get_running_loop()
-    until, full_until = loop.time() + timeout, loop.time() + FULL_PORT_SECONDS
+    until = loop.time() + timeout
+    full_until = loop.time() + FULL_PORT_SECONDS
     found: dict[str, ClusterInfo] = {}
     failures: dict[str, str] = {}
 

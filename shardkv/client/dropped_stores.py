@@ -33,7 +33,8 @@ class WhenFreed:
     _function: Callable[[], None] | None = None  # Ctrl-C may interrupt `__init__`.
 
     def __init__(self, function: Callable[[], None], *, is_last: bool = False) -> None:
-        self._function, self._is_last = function, is_last
+        self._function = function
+        self._is_last = is_last
 
     def __del__(self) -> None:
         if self._function is None:

@@ -19,7 +19,8 @@ class ExportFilter:
     """
 
     def __init__(self, store: RowClassifier, *, keep_ttl: bool) -> None:
-        self._store, self._keep_ttl = store, keep_ttl
+        self._store = store
+        self._keep_ttl = keep_ttl
         self.skipped_ttl = 0
         self._omitted: Counter[Omission] = Counter()
         self._homes_with_head: set[bytes] = set()

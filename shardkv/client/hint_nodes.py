@@ -72,7 +72,8 @@ class HintNodes:
         self, transport: Transport, nodes: Callable[[], Sequence[Address]], own: OwnWrites
     ) -> None:
         self.own_writes = own
-        self._transport, self._nodes = transport, nodes
+        self._transport = transport
+        self._nodes = nodes
         self._legacy_until = -inf  # Until this time, the current node is assumed to lack `HINT_2`.
         self._loop = asyncio.get_running_loop()
         self._current: Address | None = None
@@ -201,7 +202,9 @@ class HintNodes:
 
     def _deselect_node(self) -> None:
         """Give up on the current node. Its prefixes apply until a node responds."""
-        self._current, self._responded_at, self._legacy_until = None, -inf, -inf
+        self._current = None
+        self._responded_at = -inf
+        self._legacy_until = -inf
 
     async def close(self) -> None:
         self._is_closed = True

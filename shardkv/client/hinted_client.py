@@ -60,7 +60,10 @@ class HintedClient:
         nodes: Callable[[], Sequence[Address]] | None,
         rng: Random,
     ) -> None:
-        self._engine, self._cluster, self._nodes, self._rng = engine, cluster, nodes, rng
+        self._engine = engine
+        self._cluster = cluster
+        self._nodes = nodes
+        self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._sender: HintSender | None = None
         self.acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)

@@ -102,9 +102,12 @@ class Importer:
     def __init__(
         self, store: BulkStore, writer: RowImporter, advance: Callable[[int], None] = lambda _: None
     ) -> None:
-        self._store, self._writer, self._advance = store, writer, advance
+        self._store = store
+        self._writer = writer
+        self._advance = advance
         self._batch: Sequence[Record] = ()
-        self._pacer, self._pause = ImportPacer(), 0.0
+        self._pacer = ImportPacer()
+        self._pause = 0.0
         self.rows = self.size = 0
 
     async def write(self, records: Iterable[Record]) -> None:

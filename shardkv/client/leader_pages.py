@@ -72,7 +72,9 @@ class LeaderPages:
         is_replaced: Callable[[GroupId, Address, float], bool],
         rng: Random,
     ) -> None:
-        self._leaders, self._pool, self._is_replaced = leaders, pool, is_replaced
+        self._leaders = leaders
+        self._pool = pool
+        self._is_replaced = is_replaced
         self._loop = asyncio.get_running_loop()
         self._group_choice = rng.getrandbits(16)
         # These only choose the route, so races between threads are harmless.

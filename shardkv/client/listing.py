@@ -423,7 +423,9 @@ class SortedRun:
     def __init__(
         self, rows: list[ListEntry], shards: Sequence[ShardId], cursors: dict[ShardId, bytes]
     ) -> None:
-        self.rows, self.shards, self.cursors = rows, shards, cursors
+        self.rows = rows
+        self.shards = shards
+        self.cursors = cursors
         self.low_watermark = len(rows) // 4
 
 
@@ -689,7 +691,8 @@ class PageBuilder:
         self.after = after
         self._rows_max = min(limit, PAGE_ROWS_MAX)
         self.rows_needed = self._rows_max + 1
-        self._selection, self._values = selection, values
+        self._selection = selection
+        self._values = values
         self._rows: list[ListEntry] = []
         self._size = 0
         self._has_more = False

@@ -163,7 +163,8 @@ class Inbox:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._process = os.getpid()
+        self._thread = threading.get_ident()
         self._jobs: deque[_Job] = deque()
         self._wake_up = _WakeUp()
         self._wake_up.is_consumed = True

@@ -53,7 +53,8 @@ class OwnWrites:
     """
 
     def __init__(self, acknowledged: Acknowledged, rng: Random) -> None:
-        self._acknowledged, self._rng = acknowledged, rng
+        self._acknowledged = acknowledged
+        self._rng = rng
         self._writes: dict[bytes, OwnWrite] = {}  # Oldest first.
         self._bytes = 0
 

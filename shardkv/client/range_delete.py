@@ -101,7 +101,8 @@ def key_range(start: object, end: object, all_keys: bool) -> KeyRange:
     The result has the longest prefix that all keys in the range share. The user needs permission
     for that prefix.
     """
-    lo, hi = _check_bound(start, "start"), None if end is None else _check_bound(end, "end")
+    lo = _check_bound(start, "start")
+    hi = None if end is None else _check_bound(end, "end")
     if lo <= b"\0" and hi is None and all_keys is not True:
         raise InvalidArgument(
             "a range without bounds matches every key; pass all_keys=True to confirm"
@@ -171,8 +172,12 @@ class RangeDelete:
         if progress is not None and not callable(progress):
             raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
         self._deleted = 0
-        self._engine, self._keys, self._progress = engine, keys, progress
-        self._store, self._session, self._timeout = store, session, timeout
+        self._engine = engine
+        self._keys = keys
+        self._progress = progress
+        self._store = store
+        self._session = session
+        self._timeout = timeout
         self._rows = RowDeleter(store, lists, keys, self._delete_rows, timeout)
         self._loop = asyncio.get_running_loop()
         self._step_slots = asyncio.Semaphore(CONCURRENT_STEPS)

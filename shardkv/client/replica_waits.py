@@ -177,7 +177,9 @@ class _Wait:
         shards: Iterable[ShardId],
         seconds: float,
     ) -> None:
-        self._operations, self._network, self._calls = operations, operations.network, calls
+        self._operations = operations
+        self._network = operations.network
+        self._calls = calls
         self._loop = asyncio.get_running_loop()
         self._started = self._loop.time()
         self._deadline = self._started + seconds

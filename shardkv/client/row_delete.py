@@ -55,8 +55,11 @@ class RowDeleter:
         delete: DeleteRows,
         timeout: float | None,
     ) -> None:
-        self._store, self._lists, self._keys = store, lists, keys
-        self._delete, self._timeout = delete, timeout
+        self._store = store
+        self._lists = lists
+        self._keys = keys
+        self._delete = delete
+        self._timeout = timeout
 
     async def delete_all(self) -> None:
         """List the whole range and delete its keys."""

@@ -81,7 +81,9 @@ class RowImporter:
         *,
         if_absent: bool = False,
     ) -> None:
-        self._store, self._prefix, self._survey = store, prefix, survey
+        self._store = store
+        self._prefix = prefix
+        self._survey = survey
         self._keeps_segments = keeps_segments
         self._if_absent = if_absent
         self._existing: set[bytes] = set()
@@ -142,7 +144,10 @@ class RowImporter:
             Unavailable: Segments were deleted during the import. Their collection is unchanged.
             ShardKVError: A write failed.
         """
-        prefix, plain, others, omitted = self._prefix, [], [], list[Record]()
+        prefix = self._prefix
+        plain = []
+        others = []
+        omitted = list[Record]()
         for record in records:
             _, key, value, ttl = record
             if self._if_absent or not is_plain(key, value) or (prefix and form_of(prefix + key)):
@@ -272,7 +277,10 @@ class _NewCollection:
         if_absent: bool,
     ) -> None:
         self._if_version = KeyVersion(0) if if_absent else None
-        self._store, self._key, self._head, self._in_store = store, key, head, in_store
+        self._store = store
+        self._key = key
+        self._head = head
+        self._in_store = in_store
         self._home = new_home(key, store._internals.rng)
         self._home_version: int | None = None
         self._creating = asyncio.Lock()

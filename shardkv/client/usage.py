@@ -68,7 +68,9 @@ class SizeScan:
 
     def __init__(self, network: Network, options: ScanOptions, timeout: float) -> None:
         check_options(options)
-        self._network, self._options, self._timeout = network, options, positive_seconds(timeout)
+        self._network = network
+        self._options = options
+        self._timeout = positive_seconds(timeout)
         self._route = Route(network, prefer_leader=False)
         self._outdated_nodes: set[Address] = set()
         self._cursors: dict[ShardId, bytes] = {}  # The cursor of each unfinished shard.

@@ -191,7 +191,9 @@ class DatabaseSizes:
         clock: Callable[[], float],
         run_in_thread: Callable[[Callable[[], list[int]]], Awaitable[list[int]]],
     ) -> None:
-        self._directories, self._clock, self._run_in_thread = directories, clock, run_in_thread
+        self._directories = directories
+        self._clock = clock
+        self._run_in_thread = run_in_thread
         self._sizes = [0] * len(directories)
         self._due_at = -inf
         self._measuring = asyncio.Lock()

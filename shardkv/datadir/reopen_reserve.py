@@ -49,7 +49,9 @@ class ReopenReserve:
         clock: Callable[[], float],
         on_low_space: Callable[[], None] | None = None,
     ) -> None:
-        self._directory, self._read_usage, self._clock = directory, read_usage, clock
+        self._directory = directory
+        self._read_usage = read_usage
+        self._clock = clock
         self._has_disk_space = True
         self._cached_until = clock()
         self._on_low_space = on_low_space

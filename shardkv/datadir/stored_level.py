@@ -32,7 +32,9 @@ async def check_levels(log_store: LogStore, data_disk: Disk) -> None:
     for gid, _, _, incarnation in log_store.replicas():
         if gid == CONTROLLER:
             continue
-        data, level, applied = ReplicaData(data_disk, gid), 0, 0
+        data = ReplicaData(data_disk, gid)
+        level = 0
+        applied = 0
         if data.incarnation == incarnation and (row := data.get(CONFIG_KEY)):
             level, applied = row[0], data.applied.index
         with suppress(StopReplica):  # the replica will stop at that entry and report it

@@ -246,7 +246,8 @@ def _rehearsal(node: str, observed: Observation) -> Iterator[Finding]:
     In the node's own diagnosis, which decides its readiness, these are only warnings. It still
     serves, and the same fault usually affects every node.
     """
-    check, seen = observed.self_checks.get(node, SelfCheck()), observed.survey.seen
+    check = observed.self_checks.get(node, SelfCheck())
+    seen = observed.survey.seen
     is_local = observed.synced is not None
 
     def severity(usual: Severity, *nodes: str) -> Severity:
@@ -291,7 +292,8 @@ def _replica(
     name, severity = f"the replica of group {gid} on {node}", ERROR
     progress = observed.progress.get(node)
     if replica is None:
-        kind, text = Kind.REPLICA_MISSING, f"{name} is lost or has not been created yet"
+        kind = Kind.REPLICA_MISSING
+        text = f"{name} is lost or has not been created yet"
     elif replica.stopped == LOST_DATA:
         kind = Kind.REPLICA_MISSING
         text = (
@@ -299,22 +301,25 @@ def _replica(
             f"leave {node} running, so that the replica can be re-created from the others"
         )
     elif replica.stopped:
-        kind, text = Kind.REPLICA_STOPPED, f"{name} has stopped: {shown(replica.stopped)}"
+        kind = Kind.REPLICA_STOPPED
+        text = f"{name} has stopped: {shown(replica.stopped)}"
     elif not (replica.leader or replica.leads):
-        kind, text = Kind.REPLICA_CUT_OFF, f"group {gid} has no known leader on {node}"
+        kind = Kind.REPLICA_CUT_OFF
+        text = f"group {gid} has no known leader on {node}"
     elif progress is not None and dict(progress.waiting_ms).get(gid, 0) >= 1000 * STALL_SECONDS:
-        kind, step = (
-            Kind.LOG_STALLED,
-            "applied" if replica.applied < replica.commit else "committed",
-        )
+        kind = Kind.LOG_STALLED
+        step = "applied" if replica.applied < replica.commit else "committed"
         text = (
             f"group {gid}, led by {node}, has not {step} a write within {STALL_SECONDS:.0f} s: "
             "check its nodes' disks, and the network and any proxy between them"
         )
     elif replica.age_ms > 1000 * STALL_SECONDS:
-        kind, text = Kind.REPLICA_BEHIND, f"{name} has not caught up with its leader yet"
+        kind = Kind.REPLICA_BEHIND
+        text = f"{name} has not caught up with its leader yet"
     elif (lag := replica.commit - replica.applied) > LAG_ENTRIES_MAX:
-        kind, severity, text = Kind.REPLICA_BEHIND, PENDING, f"{name} is {lag} entries behind"
+        kind = Kind.REPLICA_BEHIND
+        severity = PENDING
+        text = f"{name} is {lag} entries behind"
     elif observed.confirmation and not _is_confirmed(node, replica, observed.confirmation):
         kind, severity = Kind.UNCONFIRMED, PENDING
         text = f"{name} has not confirmed that it keeps up with its group"
@@ -385,7 +390,8 @@ def _replication(observed: Observation) -> Iterator[Finding]:
         if observed.confirmation is not None:
             yield Finding(Kind.UNCONFIRMED, PENDING, "no node has returned the configuration")
         return
-    factors, nodes = desired_replication(view.directory), view.directory.nodes
+    factors = desired_replication(view.directory)
+    nodes = view.directory.nodes
     in_service = {str(n) for n in nodes if not state_of(view.directory, n).refuses_replicas}
     statuses = list(filter(None, observed.survey.seen.values()))
     for gid, voters in voter_counts(view, statuses).items():

@@ -85,7 +85,9 @@ async def wait_until_healthy(
     clock = asyncio.get_running_loop().time
     began = clock()
     before: Statuses = {}
-    reported, reported_at, since = "", clock(), 0.0
+    reported = ""
+    reported_at = clock()
+    since = 0.0
     while True:
         confirmation = None
         if before:

@@ -266,8 +266,10 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
 
 def _describe_shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     """Describe an outage in which all voters were queried and fewer than a quorum are running."""
-    runs, silent = outage.nodes(VoterState.RUNNING), outage.nodes(VoterState.UNRESPONSIVE)
-    starting, stopped = outage.nodes(VoterState.STARTING), outage.nodes(VoterState.STOPPED)
+    runs = outage.nodes(VoterState.RUNNING)
+    silent = outage.nodes(VoterState.UNRESPONSIVE)
+    starting = outage.nodes(VoterState.STARTING)
+    stopped = outage.nodes(VoterState.STOPPED)
     total, missing = len(outage.voters), outage.quorum - len(runs)
     if len(runs) + len(silent) == total:
         count = _responding(len(runs), total)

@@ -67,7 +67,8 @@ def voter_counts(view: View, statuses: Iterable[NodeStatus]) -> dict[int, int]:
 
 def under_replication_warnings(view: View, statuses: Iterable[NodeStatus]) -> tuple[str, ...]:
     """Return a warning for each group that has fewer replicas than its replication factor."""
-    factors, nodes = desired_replication(view.directory), len(view.directory.nodes)
+    factors = desired_replication(view.directory)
+    nodes = len(view.directory.nodes)
     found = (
         under_replication_warning(gid, count, factors.of(gid), nodes)
         for gid, count in voter_counts(view, statuses).items()

@@ -182,7 +182,9 @@ class Turn:
 
     async def _wait_while_connected(self, cost: int, caller: Caller) -> Ticket | None:
         """Unlike `requests.while_connected`, this needs no second task and keeps the body."""
-        request, loop, task = self._request, self._admission.loop, asyncio.current_task()
+        request = self._request
+        loop = self._admission.loop
+        task = asyncio.current_task()
         assert task is not None, "a request runs in its connection's task"
         half_close_until = loop.time() + HALF_CLOSE_SECONDS
 

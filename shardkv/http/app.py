@@ -69,7 +69,8 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     Raises:
         ClientGone: The client disconnected.
     """
-    pieces, connection = cast(AsyncGenerator[bytes, None], streamed.pieces), request.connection
+    pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
+    connection = request.connection
     try:
         connection.start_stream(request, streamed.status, _stream_headers(streamed))
         if request.method != "HEAD":

@@ -24,7 +24,8 @@ class RequestAuthenticator:
     """
 
     def __init__(self, logins: CredentialVerifier, pages: UiSessions) -> None:
-        self._logins, self._ui_sessions = logins, pages
+        self._logins = logins
+        self._ui_sessions = pages
 
     @property
     def is_open(self) -> bool:

@@ -87,7 +87,9 @@ class Condition(NamedTuple):
         Args:
             reads: Whether the method is GET or HEAD.
         """
-        match, none_match, modified = self.match, self.none_match, state.modified
+        match = self.match
+        none_match = self.none_match
+        modified = state.modified
         if match is not None:
             matches = match.matches(state) and bool(state.tags)
         else:

@@ -97,7 +97,8 @@ class HttpConnection(asyncio.Protocol):
     peer: Peer
 
     def __init__(self, app: Application, state: ServerState, waited: float = 0.0) -> None:
-        self._app, self._state = app, state
+        self._app = app
+        self._state = state
         self._loop = asyncio.get_running_loop()
         self._parser = self._new_parser()
         self.idle_since: float | None = None
@@ -474,7 +475,9 @@ class HttpConnection(asyncio.Protocol):
             scheme, host, _, rest = absolute.groups()
             if scheme.lower() == b"https" and self.peer.scheme == "http":
                 self._stop(Problem(421, "wrong-scheme", "this port serves HTTP, not HTTPS"))
-            hosts, is_path, self._url = [host], True, b"/" + rest
+            hosts = [host]
+            is_path = True
+            self._url = b"/" + rest
             headers = Headers([*(line for line in headers if line[0] != b"host"), (b"host", host)])
         elif self._url == b"*" and self._method == b"OPTIONS":
             is_path, self._url = True, b"/"
@@ -641,7 +644,8 @@ def encode_problem(problem: Problem, date_line: bytes, *, is_head: bool) -> byte
 
 
 def _peer_of(transport: asyncio.Transport, opened_at: float) -> Peer:
-    client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    client = transport.get_extra_info("peername")
+    server = transport.get_extra_info("sockname")
     return Peer(
         client[:2] if client else None,
         server[:2] if server else None,

@@ -190,7 +190,8 @@ class FileHandlers:
 
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /files/{key}`."""
-        key, deadline = parse_key(request.rest), Deadline(_step_timeout(request))
+        key = parse_key(request.rest)
+        deadline = Deadline(_step_timeout(request))
         condition = parse_condition(request.headers)
         clerk = self._clerk(request.principal)
         while True:
@@ -230,7 +231,9 @@ def _check_not_form(headers: RequestHeaders) -> None:
 
 async def _digest_of_body(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
     """Return the digest and size that a file with this content would have."""
-    whole, chunk, size = Digest(), bytearray(), 0
+    whole = Digest()
+    chunk = bytearray()
+    size = 0
     async for piece in pieces:
         size += len(piece)
         chunk += piece

@@ -138,7 +138,8 @@ class KeyHandlers:
     async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
         key, timeout, condition, level = _parse_write(request, "consistency")
-        idempotency, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        idempotency = parse_idempotency_key(request.headers)
+        ttl = parse_ttl(request.headers)
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
         if form == JSON:
@@ -173,7 +174,8 @@ class KeyHandlers:
     async def append(self, request: RequestContext) -> Reply:
         """Handle `POST /append/{key}`: append the body to the value."""
         key, timeout, condition, _ = _parse_write(request)
-        idempotency, ttl = parse_idempotency_key(request.headers), parse_ttl(request.headers)
+        idempotency = parse_idempotency_key(request.headers)
+        ttl = parse_ttl(request.headers)
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
         if form == JSON:

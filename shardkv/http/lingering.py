@@ -22,14 +22,16 @@ class LingeringTransport:
     """
 
     def __init__(self, transport: asyncio.Transport, sends: Callable[[], bool]) -> None:
-        self._transport, self._is_client_sending = transport, sends
+        self._transport = transport
+        self._is_client_sending = sends
         self._linger_timer: asyncio.TimerHandle | None = None
         # Every request calls these two methods, so they are bound directly to the transport until
         # output ends.
         self.write: Callable[[bytes], None] = transport.write
         self.is_closing: Callable[[], bool] = transport.is_closing
         self.abort = transport.abort
-        self.pause_reading, self.resume_reading = transport.pause_reading, transport.resume_reading
+        self.pause_reading = transport.pause_reading
+        self.resume_reading = transport.resume_reading
         self.get_extra_info = transport.get_extra_info
         self.get_write_buffer_size = transport.get_write_buffer_size
 

@@ -60,7 +60,9 @@ class ListHandler:
         if header(request.headers, SESSION) is not None:
             raise BadRequest("listing keys over HTTP does not support sessions")
         prefix, after = query.get("prefix", b""), query.get("after")
-        start, end, delimiter = query.get("start"), query.get("end"), query.get("delimiter")
+        start = query.get("start")
+        end = query.get("end")
+        delimiter = query.get("delimiter")
         reverse = query_flag(query, "reverse")
         clerk = self._clerk(request.principal)
         if form == NDJSON:

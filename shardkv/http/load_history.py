@@ -33,7 +33,8 @@ class LoadHistory:
     """
 
     def __init__(self, context: MonitorContext, wall_clock: Callable[[], float]) -> None:
-        self._context, self._wall_clock = context, wall_clock
+        self._context = context
+        self._wall_clock = wall_clock
         self._samples: deque[tuple[int, NodeLoad]] = deque(maxlen=STEPS_MAX + 1)
         self._task: asyncio.Task[None] | None = None
 

@@ -130,10 +130,15 @@ class _NodeCollector(Collector):
         http: Callable[[], HttpStats],
         sizes: Mapping[str, int],
     ) -> None:
-        self._start, self._running, self._http, self._sizes = node, running, http, sizes
+        self._start = node
+        self._running = running
+        self._http = http
+        self._sizes = sizes
 
     def collect(self) -> Iterator[Family]:
-        start, status, node = self._start, self._start.status(), self._running()
+        start = self._start
+        status = self._start.status()
+        node = self._running()
         yield from _node_metrics(status, findings_of(status, node))
         yield from _http(self._http())
         yield from _access_metrics(start.access())

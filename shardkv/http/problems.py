@@ -81,7 +81,9 @@ class Problem(Exception):
         check: int | None = None,
     ) -> None:
         super().__init__(detail)
-        self.status, self.name, self.headers = status, name, headers
+        self.status = status
+        self.name = name
+        self.headers = headers
         self.operation = operation
         self.check = check
         self.deleted: int | None = None  # How many keys a failed delete of many keys removed.
@@ -122,7 +124,9 @@ class UnknownOption(BadRequest):
 
     def __init__(self, option: str, rejection: str, hint: str = "") -> None:
         super().__init__(f"{rejection}; {hint}" if hint else rejection)
-        self.option, self.rejection, self.hint = option, rejection, hint
+        self.option = option
+        self.rejection = rejection
+        self.hint = hint
 
 
 def retry_after(seconds: float = RETRY_SECONDS) -> tuple[tuple[bytes, bytes], ...]:

@@ -619,7 +619,8 @@ class RequestContext(NamedTuple):
 
 def parse_key_request(request: RequestContext) -> tuple[bytes, float]:
     """Return the key and the timeout, the only query parameter, of a route that returns JSON."""
-    key, timeout = parse_key(request.rest), parse_timeout(parse_query(request.query, "timeout"))
+    key = parse_key(request.rest)
+    timeout = parse_timeout(parse_query(request.query, "timeout"))
     negotiate_media_type(request.headers, JSON)
     return key, timeout
 

@@ -47,7 +47,8 @@ class ServerState:
     """State shared by all connections of one server."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float]) -> None:
-        self._loop, self._wall_clock = loop, wall_clock
+        self._loop = loop
+        self._wall_clock = wall_clock
         self._date_at = float("-inf")
         self._date_line = b""
         self._is_check_scheduled = False

@@ -76,7 +76,8 @@ class SiblingHandlers:
 
 
 def _parse_merge(request: RequestContext) -> tuple[bytes, str, float]:
-    key, query = parse_key(request.rest), parse_query(request.query, "seen", "timeout")
+    key = parse_key(request.rest)
+    query = parse_query(request.query, "seen", "timeout")
     negotiate_media_type(request.headers, JSON)
     if "seen" not in query:
         raise BadRequest(_SEEN_MISSING)

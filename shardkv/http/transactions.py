@@ -78,7 +78,9 @@ def operation(at: int, value: object) -> BatchOperation:
         if type(value) is not dict:
             raise BadRequest("expected a JSON object")
         given = json_fields(value, _FIELDS)
-        op, if_version, ttl = given.get("op"), given.get("if_version"), given.get("ttl")
+        op = given.get("op")
+        if_version = given.get("if_version")
+        ttl = given.get("ttl")
         key = bytes_from_field(given, "key")
         if op == "delete":
             if "value" in given or "value_base64" in given or "ttl" in given:

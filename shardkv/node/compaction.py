@@ -312,7 +312,9 @@ class Compactor:
         """
         database = self.databases[name]
         files = await database.space.choose_files(everything=requested)
-        freed, seconds, deferred = 0, 0.0, ""
+        freed = 0
+        seconds = 0.0
+        deferred = ""
         while files and (requested or not self._requested.is_set()):
             started = self._clock()
             try:
@@ -366,7 +368,9 @@ class Compactor:
                 deferred = str(reason)
                 continue
             took = self._clock() - started
-            done, expected, freed = done + 1, expected + piece.dead, freed + shrunk
+            done = done + 1
+            expected = expected + piece.dead
+            freed = freed + shrunk
             seconds += took
             database.dead_bytes -= piece.dead if surveyed else 0
             if not requested:

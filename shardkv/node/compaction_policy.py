@@ -54,7 +54,8 @@ class CompactionPolicy:
         self._futile_until = -inf
         self._held_back = False  # whether the backoff prevented a compaction
         self._backoff = BACKOFF_SECONDS
-        self._wasted, self._waste_max = 0.0, WASTE_SECONDS_MIN
+        self._wasted = 0.0
+        self._waste_max = WASTE_SECONDS_MIN
 
     def observe(self, written: int) -> None:
         """Record the total number of bytes written to the database."""
@@ -70,7 +71,9 @@ class CompactionPolicy:
 
     def record_flush(self, now: float) -> None:
         """Record a flush. It may have moved dead rows from the WAL into a table."""
-        self._flushed_written, self._flushed_at, self._changed = self._written, now, True
+        self._flushed_written = self._written
+        self._flushed_at = now
+        self._changed = True
 
     def should_survey(self, now: float, *, postpone: bool = False) -> bool:
         """Return whether the dead space may have changed and may be measured again.

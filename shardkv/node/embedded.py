@@ -301,7 +301,8 @@ async def _start_node(
     storage: _Storage, timeout: float, failures: "_StorageFailureHandler", closing: AsyncExitStack
 ) -> EmbeddedNode:
     """Start the node and its client. `closing` receives the callbacks that stop them."""
-    transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
+    transport = InprocTransport(Address(str(NODE)))
+    rng = Random(secrets.randbits(128))
     host = failures.host = _create_host(storage, transport, rng)
     closing.callback(host.stop, "the store was closed")
     closing.push_async_callback(transport.close)

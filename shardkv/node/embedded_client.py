@@ -92,7 +92,8 @@ class EmbeddedCalls(CallingThread):
     def __init__(self, clerk: Clerk, on_loop: LoopCaller, yield_gil: Callable[[], None]) -> None:
         assert isinstance(clerk, EmbeddedClerk)
         super().__init__(clerk, cast(Any, None), on_loop)  # Only `_run` would borrow connections.
-        self._reads, self._yield_gil = clerk._reads, yield_gil
+        self._reads = clerk._reads
+        self._yield_gil = yield_gil
         self._pacer = clerk._pacer
 
     def read_row(self, key: bytes) -> Row:

@@ -43,7 +43,9 @@ class EmbeddedReads:
     def __init__(
         self, server: GroupServer, get: Callable[[bytes], bytes | None], sampler: TrafficSampler
     ) -> None:
-        self.server, self._get, self._sampler = server, get, sampler
+        self.server = server
+        self._get = get
+        self._sampler = sampler
         self._prefix = rows_prefix(server.gid, cast(ReplicaData, server.replica.store).install)
         self._rows = cast(Reader, self)  # `StoreMachine.get` needs only `get`.
         self.served: list[bytes] = []

@@ -130,7 +130,8 @@ class EventRecorder:
         self.survey: Survey | None = None
         """The result of the last poll of all nodes, while a group has no leader."""
         self._context = context
-        self._check_readiness, self._save = check_readiness, save
+        self._check_readiness = check_readiness
+        self._save = save
         self._loop = asyncio.get_running_loop()
         self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()

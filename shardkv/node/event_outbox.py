@@ -37,7 +37,8 @@ class EventOutbox:
     """
 
     def __init__(self, transport: Transport, peers: Callable[[], Mapping[str, str]]) -> None:
-        self._transport, self._peers = transport, peers
+        self._transport = transport
+        self._peers = peers
         self._loop = asyncio.get_running_loop()
         self._entries: deque[_Entry] = deque(maxlen=BACKLOG_MAX)
         self._added = asyncio.Event()

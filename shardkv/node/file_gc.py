@@ -228,7 +228,9 @@ class FileGarbageCollector:
 
     async def _expire_chunks(self, file: str, numbers: range) -> int:
         """Set a TTL on the chunks that would last longer, and return how many are gone."""
-        clerk, gone, ms = self._clerk(), 0, int(CHUNK_RETENTION_SECONDS * 1000)
+        clerk = self._clerk()
+        gone = 0
+        ms = int(CHUNK_RETENTION_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNK_CONCURRENCY):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNK_CONCURRENCY]]
             ttl_results = await asyncio.gather(*[internals_of(clerk).get_ttl(key) for key in keys])

@@ -130,7 +130,9 @@ class TypedAuthenticator:
         status: Callable[[], NodeStatus],
         logins: CredentialVerifier,
     ) -> None:
-        self._clerk, self._status, self._logins = clerk, status, logins
+        self._clerk = clerk
+        self._status = status
+        self._logins = logins
         self._limits = CallLimits()
 
     async def authorize(self, method: str, caller: CallerInfo) -> "TypedService":

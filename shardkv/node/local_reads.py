@@ -57,7 +57,9 @@ class LocalReads:
     def __init__(
         self, service: StoreService, view: Callable[[], View | None], routing: Routing
     ) -> None:
-        self._service, self._view, self._routing = service, view, routing
+        self._service = service
+        self._view = view
+        self._routing = routing
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[GroupId, list[_Read]] = {}  # A group has an entry while it has a task.
         self._tasks: dict[asyncio.Task[None], None] = {}

@@ -41,8 +41,11 @@ class MigrationMonitor:
         leads: Callable[[], bool],
         record: Callable[[Event], None],
     ) -> None:
-        self._feed, self._transport, self._events = feed, transport, events
-        self._leads, self._record = leads, record
+        self._feed = feed
+        self._transport = transport
+        self._events = events
+        self._leads = leads
+        self._record = record
         self._loop = asyncio.get_running_loop()
         self._next_number: int | None = None
         self._pending: list[Migration] = []

@@ -105,7 +105,9 @@ def save_settings(directory: Path, settings: Settings) -> None:
         ConfigError: Lines cannot be added to the file. It is unchanged.
     """
     file = directory / SETTINGS_FILE
-    own, saved, before = sources.read_file(file), _saved_lines(file), file.read_bytes()
+    own = sources.read_file(file)
+    saved = _saved_lines(file)
+    before = file.read_bytes()
     lines = [line for line in before.splitlines() if line not in saved.values()]
     for key, value in _values_to_save(settings).items():
         if key in saved or key not in own:

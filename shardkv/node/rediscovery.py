@@ -47,8 +47,11 @@ class Rediscovery:
         view: Callable[[], View | None],
         on_discovered: Callable[[str, str], None] = lambda node, seed: None,
     ) -> None:
-        self._host, self._transport, self._seeds = host, transport, seeds
-        self._view, self._on_discovered = view, on_discovered
+        self._host = host
+        self._transport = transport
+        self._seeds = seeds
+        self._view = view
+        self._on_discovered = on_discovered
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:

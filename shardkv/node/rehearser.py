@@ -100,7 +100,9 @@ class Rehearser:
         if _failures(result).keys() - known.keys():
             await asyncio.sleep(CONFIRM_SECONDS)
             result = await self._rehearse(nodes)
-        self.latest, self._began_at, self._covered = result, began_at, nodes or ()
+        self.latest = result
+        self._began_at = began_at
+        self._covered = nodes or ()
         failures = _failures(result)
         for subject, reason in failures.items():
             if subject not in known:

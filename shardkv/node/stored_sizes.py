@@ -74,7 +74,8 @@ class StoredSizes:
 
     def _renew(self, rows: SizeEstimator, ranges: list[_ShardRange]) -> None:
         """Renew the missing and expired estimates, oldest first, and drop those of other ranges."""
-        now, deadline = asyncio.get_running_loop().time(), self._clock() + QUERY_SECONDS_MAX
+        now = asyncio.get_running_loop().time()
+        deadline = self._clock() + QUERY_SECONDS_MAX
         known = {span: self._estimates[span] for span in ranges if span in self._estimates}
         ages = {span: now - known[span].made_at if span in known else inf for span in ranges}
         expired = [span for span in ranges if ages[span] >= REFRESH_SECONDS]

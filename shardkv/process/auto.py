@@ -479,7 +479,9 @@ class _Bootstrapper:
     """The first seed's task, which creates the initial groups and configuration 1 if missing."""
 
     def __init__(self, settings: NodeConfig, directory: Path, bootstrap: BootstrapOptions) -> None:
-        self._settings, self._directory, self._bootstrap = settings, directory, bootstrap
+        self._settings = settings
+        self._directory = directory
+        self._bootstrap = bootstrap
 
     async def run(self) -> None:
         """Retry until the cluster is bootstrapped and its replication factor is recorded."""

@@ -42,7 +42,9 @@ class LogWriter:
     def __init__(
         self, sink: Sink, lost: Callable[[int], bytes], *, bytes_max: int = WAITING_BYTES_MAX
     ) -> None:
-        self._sink, self._lost_line, self._bytes_max = sink, lost, bytes_max
+        self._sink = sink
+        self._lost_line = lost
+        self._bytes_max = bytes_max
         self._queue: SimpleQueue[bytes | threading.Event | None] = SimpleQueue()
         # Reentrant, because the garbage collector may run finalizers that log while the lock is
         # held.
@@ -158,7 +160,10 @@ class FileSink:
     """
 
     def __init__(self, path: Path, *, bytes_max: int, files: int, mode: int = 0o666) -> None:
-        self._path, self._bytes_max, self._files, self._mode = path, bytes_max, files, mode
+        self._path = path
+        self._bytes_max = bytes_max
+        self._files = files
+        self._mode = mode
         self._file = self._open()
 
     def write(self, line: bytes) -> None:

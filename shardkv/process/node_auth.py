@@ -131,7 +131,8 @@ class NodeAuth:
         cluster: bytes,
         lookup: Callable[[str], list[str]],
     ) -> None:
-        self._config, self._cluster = config, cluster
+        self._config = config
+        self._cluster = cluster
         own, file = (config.client, config.peer), directory / NODES_FILE
         self.known_nodes = KnownNodes(config.node, own, file, lookup, time.monotonic)
         self.tls = load_tls(config, self.known_nodes)

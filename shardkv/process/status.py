@@ -159,7 +159,8 @@ class StatusReporter:
         """Return the authentication and audit metrics for the HTTP server."""
         from shardkv.http.node_view import AccessStats
 
-        refusals, lost = self.auth.authenticator.audit.refusals, self.auth.audit_writer.lost
+        refusals = self.auth.authenticator.audit.refusals
+        lost = self.auth.audit_writer.lost
         return AccessStats(self._users_version(), self.auth.access.age, refusals, lost)
 
     def self_check(self, show_details: bool) -> SelfCheck:
@@ -168,7 +169,8 @@ class StatusReporter:
         Args:
             show_details: Whether the caller may see data paths and the text of settings.
         """
-        databases, rehearsal = self.components.databases, self.rehearser.latest
+        databases = self.components.databases
+        rehearsal = self.rehearser.latest
         damaged, repaired = (databases.alarms, databases.warnings) if databases else ((), ())
         found = (*(Problem(DATA_FILES, text) for text in damaged), *rehearsal.problems)
         problems = dict.fromkeys(

@@ -100,7 +100,8 @@ class NodeProcess(ABC):
     """
 
     def __init__(self, name: str, entry: NodeEntry, shared: Path | None) -> None:
-        self.name, self.entry = name, entry
+        self.name = name
+        self.entry = entry
         self.command = _node_command(entry.data, shared)
         self.exit_reported = False
 
@@ -240,7 +241,8 @@ class Launcher:
         self._redis = redis
         self._gateway: GatewayProcess | None = None
         self._shared = shared
-        self._report, self._warn = report, warn
+        self._report = report
+        self._warn = warn
         self._data = Path(next(iter(file.nodes.values())).data).parent
         self._known = known_membership(self._data, file)
         joined = local_joined_nodes(self._data, file.cluster, self._known.joined)

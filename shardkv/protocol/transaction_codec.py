@@ -183,7 +183,9 @@ def decode_simple_parts(rows: Any, allows_ttl: bool = False) -> tuple[Participan
     if type(rows) is not list:
         return None
     parts: list[Participant] = []
-    before, length, left = SLOTS, TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
+    before = SLOTS
+    length = TRANSACTION_BYTES_MAX
+    left = TRANSACTION_OPERATIONS_MAX
     for row in rows:
         if type(row) is not list or len(row) != 3:
             return None

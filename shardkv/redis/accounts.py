@@ -182,7 +182,9 @@ class Accounts:
         *,
         scripts: bool = True,
     ) -> None:
-        self._store, self._clock, self._rng = store, clock, rng
+        self._store = store
+        self._clock = clock
+        self._rng = rng
         self.anonymous: Account | None = None
         self.failure: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)

@@ -53,10 +53,13 @@ class Request:
         ticket: int | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.calls, self.ticket, self.is_wanted = calls, ticket, is_wanted
+        self.calls = calls
+        self.ticket = ticket
+        self.is_wanted = is_wanted
         self.names = store_keys_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
-        self.deadline, self.needs_snapshot = deadline, needs_snapshot
+        self.deadline = deadline
+        self.needs_snapshot = needs_snapshot
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.replies: asyncio.Future[list[Reply] | None]
         self.replies = asyncio.get_running_loop().create_future()
@@ -228,7 +231,8 @@ def _fill_round(batch: list[Request], lane: deque[Request], needs_snapshot: bool
         return
     count_max = ROUND_SCRIPTS_MAX if has_scripts else ROUND_COMMANDS_MAX
     names = {name for each in batch for name in each.names}
-    count, size = sum([len(each.calls) for each in batch]), sum([each.size for each in batch])
+    count = sum([len(each.calls) for each in batch])
+    size = sum([each.size for each in batch])
     skipped: list[Request] = []
     while lane and len(skipped) < ROUND_COMMANDS_MAX:
         if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].needs_snapshot):

@@ -121,7 +121,8 @@ class ReplySlot:
     __slots__ = ("data", "protocol", "started_at", "work")
 
     def __init__(self, protocol: int, started_at: float) -> None:
-        self.protocol, self.started_at = protocol, started_at
+        self.protocol = protocol
+        self.started_at = started_at
         self.data: bytes | None = None
         self.work: asyncio.Future[Any] | None = None
 
@@ -159,7 +160,8 @@ class Connection(asyncio.Protocol):
         self._input_age = waited
         self.phase = Phase.OPEN  # Only `advance` changes it.
         self._lingering: LingeringClose | None = None
-        self.flow, self.replies = FlowControl(self), ReplyQueue(self)
+        self.flow = FlowControl(self)
+        self.replies = ReplyQueue(self)
         self.dispatcher = Dispatcher(self, self.flow, self.replies)
         self.subscriber = Subscriber(self.replies.push, self.replies.add_last, gateway.clock)
 
@@ -380,7 +382,10 @@ class Connection(asyncio.Protocol):
     def reset(self) -> None:
         """Restore the connection's initial state."""
         self.subscriber.unsubscribe_all()
-        self.db, self.protocol, self.name, self.replies_to_skip = 0, 2, b"", 0
+        self.db = 0
+        self.protocol = 2
+        self.name = b""
+        self.replies_to_skip = 0
         self.dispatcher.transaction.clear()
         self.set_user(self._default_user)
 
@@ -433,7 +438,8 @@ class FlowControl:
     """
 
     def __init__(self, conn: Connection) -> None:
-        self._conn, self._gateway = conn, conn.gateway
+        self._conn = conn
+        self._gateway = conn.gateway
         self.parser = Parser()
         self.requests: deque[list[bytes]] = deque()
         self.unparsed = bytearray()
@@ -548,7 +554,8 @@ class ReplyQueue:
     """Sends replies in request order: slots are filled in any order, but leave from the front."""
 
     def __init__(self, conn: Connection) -> None:
-        self._conn, self._gateway = conn, conn.gateway
+        self._conn = conn
+        self._gateway = conn.gateway
         self.slots: deque[ReplySlot] = deque()
         self.window = 16 * IN_FLIGHT_MIN  # No request starts while there are this many slots.
         self.is_flush_scheduled = False
@@ -623,7 +630,10 @@ class Dispatcher:
     """
 
     def __init__(self, conn: Connection, flow: FlowControl, replies: ReplyQueue) -> None:
-        self._conn, self._gateway, self._flow, self._replies = conn, conn.gateway, flow, replies
+        self._conn = conn
+        self._gateway = conn.gateway
+        self._flow = flow
+        self._replies = replies
         # The number of reads in flight for each key, or -1 for a write.
         self._keys_in_flight: dict[bytes, int] = {}
         self.task: asyncio.Task[None] | None = None
@@ -760,7 +770,9 @@ class Dispatcher:
         user = self._conn.user
         if user is None or self.transaction.queue is not None or self._conn.subscriber.topics:
             return False
-        db, cache, clock = self._conn.db, user.batcher.cache, self._gateway.clock
+        db = self._conn.db
+        cache = user.batcher.cache
+        clock = self._gateway.clock
         call = Call(command, words[1:], db)
         try:
             name = store_key(words[1], db)
@@ -913,7 +925,8 @@ class Dispatcher:
         names = [store_key(key, self._conn.db) for key in call.declared_keys()]
         is_batched = name in LARGE_READS and (self._keys_in_flight or len(self._flow.requests) > 1)
         if len(names) == 1 and not is_batched:
-            busy, reads = self._keys_in_flight.get(names[0], 0), call.command.flags == "readonly"
+            busy = self._keys_in_flight.get(names[0], 0)
+            reads = call.command.flags == "readonly"
             if busy and not (reads and busy > 0):
                 return False
             if pending := self._try_fast_path(call, names[0]):

@@ -63,7 +63,8 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        retry_policy, expected = internals_of(self._kv).retry_policy(None), self._expectation(name)
+        retry_policy = internals_of(self._kv).retry_policy(None)
+        expected = self._expectation(name)
         for _ in range(ATTEMPTS):
             if self._time() < expected.contended_until:
                 break

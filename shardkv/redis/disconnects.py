@@ -30,7 +30,8 @@ class Phase(Enum):
     DROPPED = 9  # Aborted and disconnected.
 
     def __init__(self, rank: int) -> None:  # Attributes, because every command reads them.
-        self.is_closing, self.is_aborted = rank >= 3, rank >= 8
+        self.is_closing = rank >= 3
+        self.is_aborted = rank >= 8
         self.is_eof = rank >= 6 or self.name in ("HALF_CLOSED", "DISCONNECTED")
         self.is_disconnected = self.name in ("DISCONNECTED", "FINISHING", "DROPPED")
         self.is_lingering = self.name == "LINGERING"

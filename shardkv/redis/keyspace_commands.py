@@ -83,7 +83,10 @@ class KeyspaceScanner:
 
     async def scan(self, db: int, args: Sequence[bytes]) -> Reply:
         cursor = parse_cursor(args[0])
-        pattern, kind, count, at = b"*", b"", 10, 1
+        pattern = b"*"
+        kind = b""
+        count = 10
+        at = 1
         while at < len(args):
             word = args[at].upper()
             if word not in (b"MATCH", b"COUNT", b"TYPE") or at + 1 == len(args):
@@ -95,7 +98,8 @@ class KeyspaceScanner:
             elif (count := parse_integer(args[at + 1])) < 1:
                 raise ErrorReply(SYNTAX)
             at += 2
-        prefix, matches = literal_prefix(pattern), compile_glob(pattern).fullmatch
+        prefix = literal_prefix(pattern)
+        matches = compile_glob(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
         after = self._cursors.get(cursor, b"")  # An unknown cursor restarts the scan.
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
@@ -117,7 +121,8 @@ class KeyspaceScanner:
         return self._last
 
     async def keys(self, db: int, args: Sequence[bytes]) -> Reply:
-        prefix_length, matches = len(store_key(b"", db)), compile_glob(args[0]).fullmatch
+        prefix_length = len(store_key(b"", db))
+        matches = compile_glob(args[0]).fullmatch
         found: list[Reply] = []
         size = 0
         async for names in self.iter_keys(db, literal_prefix(args[0])):

@@ -69,7 +69,8 @@ class RunRetryPolicy(RetryPolicy):
         self, policy: RetryPolicy, on_request_end: Callable[[], None] = lambda: None
     ) -> None:
         super().__init__(policy._clock, policy._deadline, policy._rng)
-        self.on_request_end, self.waits = on_request_end, False
+        self.on_request_end = on_request_end
+        self.waits = False
         self._attempt_started = self._clock()
         self._attempt_seconds_max = policy.remaining / ATTEMPTS_MIN
 
@@ -130,7 +131,8 @@ class Deadline:
     """
 
     def __init__(self, timeout: float | None, *, waits: bool = True) -> None:
-        self._timeout, self.waits = timeout, waits
+        self._timeout = timeout
+        self.waits = waits
         self.served_by: RunRetryPolicy | None = None
         self._timer: asyncio.TimerHandle | None = None
 

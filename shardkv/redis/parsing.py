@@ -92,10 +92,14 @@ class Parser:
             self._missing -= len(data)
             return
         if self._parts:
-            data, self._parts, self._missing = b"".join([*self._parts, data]), [], 0
+            data = b"".join([*self._parts, data])
+            self._parts = []
+            self._missing = 0
         elif self._rest:
             data = self._rest + data
-        self._rest, self._parts_bytes, self.stalled = b"", 0, ""
+        self._rest = b""
+        self._parts_bytes = 0
+        self.stalled = ""
         at, may_split = 0, not self.is_unauthenticated
         while at < len(data):
             if may_split and not self._left:

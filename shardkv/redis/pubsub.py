@@ -122,7 +122,9 @@ class Subscriber:
         end: Callable[[Reply], None],
         clock: Callable[[], float],
     ) -> None:
-        self._send, self.end, self._clock = push, end, clock
+        self._send = push
+        self.end = end
+        self._clock = clock
         self.topics: dict[Topic, Channels] = {}
         self._held: list[Encoded] | None = None
         self._held_bytes = self._unconfirmed = 0
@@ -285,7 +287,9 @@ class Channels:
     def __init__(
         self, kv: StoreClient, local_counts: LocalCounts, clock: Callable[[], float]
     ) -> None:
-        self._kv, self._local_counts, self._clock = kv, local_counts, clock
+        self._kv = kv
+        self._local_counts = local_counts
+        self._clock = clock
         self.registrar = Registrar(kv, local_counts)
         self._sources: dict[bytes, _Source] = {}
         self._topics: dict[Topic, _Source] = {}

@@ -250,7 +250,8 @@ class _ScriptWorker:
     def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
         assert process.stdin is not None and process.stdout is not None
         self._process = process
-        self._stdin, self._stdout = process.stdin, process.stdout
+        self._stdin = process.stdin
+        self._stdout = process.stdout
         self.user: Final = user
         self.is_idle = True
         self.runs = 0

@@ -71,7 +71,9 @@ def reset(conn: Caller, args: Args) -> Reply:
 
 async def hello(conn: Caller, args: Args) -> Reply:
     words = deque(args)
-    protocol, name, login = conn.protocol, conn.name, None
+    protocol = conn.protocol
+    name = conn.name
+    login = None
     if words:
         protocol = parse_integer(
             words.popleft(), "ERR Protocol version is not an integer or out of range"
@@ -371,7 +373,10 @@ def command(conn: Caller, args: Args) -> Reply:
 def _command_info(name: str) -> Reply:
     if name not in ARITIES:
         return None
-    flags, first, last, step = "fast", 0, 0, 0
+    flags = "fast"
+    first = 0
+    last = 0
+    step = 0
     if name in COMMANDS:
         _, _, flags, first, last, step, _ = COMMANDS[name]
     positions_and_details: list[Reply] = [first, last, step, [], [], [], []]

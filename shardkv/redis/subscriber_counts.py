@@ -98,7 +98,8 @@ class Registrar:
     """
 
     def __init__(self, kv: StoreClient, local: LocalCounts) -> None:
-        self._kv, self._local = kv, local
+        self._kv = kv
+        self._local = local
         self._owner = local.new_owner()
         self._counts: Counter[bytes] = Counter()
         self._versions: dict[bytes, KeyVersion] = {}
@@ -198,7 +199,9 @@ class SubscriberCounts:
     def __init__(
         self, kv: StoreClient, local: LocalCounts, identity: Callable[[], Identity]
     ) -> None:
-        self._kv, self._local, self._identity = kv, local, identity
+        self._kv = kv
+        self._local = local
+        self._identity = identity
         self._loop = asyncio.get_running_loop()
         # Reads that may be reused, with the time until which they may, oldest first.
         self._channels: dict[bytes, tuple[float, asyncio.Task[int]]] = {}
@@ -209,7 +212,8 @@ class SubscriberCounts:
     async def count_receivers(self, channel: bytes) -> int:
         """Return the number of subscriptions that receive a message on this channel."""
         direct, patterns = self._read_channel(channel), self._read_patterns()
-        count, matching = await wait_shielded(direct), await wait_shielded(patterns)
+        count = await wait_shielded(direct)
+        matching = await wait_shielded(patterns)
         return self._local.count_receivers(channel) + count + matching.count_receivers(channel)
 
     async def pubsub(self, args: Sequence[bytes]) -> Reply:
@@ -262,7 +266,8 @@ class SubscriberCounts:
         return await wait_shielded(self._read_channel(channel)) + self._local.channels[channel]
 
     async def _active_channels(self, pattern: bytes) -> Iterable[bytes]:
-        matches, may_list = compile_glob(pattern).fullmatch, self._permissions.may_list
+        matches = compile_glob(pattern).fullmatch
+        may_list = self._permissions.may_list
         found = {
             name: None
             for name in self._local.channels

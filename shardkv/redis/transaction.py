@@ -75,7 +75,9 @@ class TransactionState:
         """Start queueing commands. Raise `ErrorReply` if already inside MULTI."""
         if self.queue is not None:
             raise ErrorReply("ERR MULTI calls can not be nested")
-        self.queue, self.is_aborted, self.original_db = [], False, db
+        self.queue = []
+        self.is_aborted = False
+        self.original_db = db
 
     def reserve(self, words: Sequence[bytes]) -> None:
         """Count one more command against the limits. Raise `ErrorReply` if it does not fit."""
@@ -103,7 +105,9 @@ class TransactionState:
         EXEC still needs `is_aborted` and `original_db` afterwards, so they keep their values.
         """
         self._usage.queued_bytes -= self._queued_bytes
-        self.queue, self._queued_bytes, self.watched = None, 0, {}
+        self.queue = None
+        self._queued_bytes = 0
+        self.watched = {}
 
     def check_watch_limit(self, keys: Sequence[bytes]) -> None:
         """Raise `ErrorReply` if watching these keys as well would exceed `WATCHED_MAX`."""

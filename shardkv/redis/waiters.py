@@ -57,7 +57,8 @@ class _Waiter:
     """One client's blocked command."""
 
     def __init__(self, call: Call, ticket: int) -> None:
-        self.call, self.ticket = call._replace(attempt=BlockingAttempt.FIRST), ticket
+        self.call = call._replace(attempt=BlockingAttempt.FIRST)
+        self.ticket = ticket
         self.kind = KINDS[call.name]
         self.queues: list[_WaitQueue] = []
         self.empty: Reply = None  # The reply on timeout.
@@ -100,7 +101,8 @@ class Waiters:
     """The blocked clients of one user."""
 
     def __init__(self, kv: StoreClient, batcher: CommandBatcher) -> None:
-        self._kv, self._batcher = kv, batcher
+        self._kv = kv
+        self._batcher = batcher
         self._loop = asyncio.get_running_loop()
         self._queues: dict[bytes, _WaitQueue] = {}
         self._waiting: dict[int, _Waiter] = {}  # By client ID.

@@ -41,7 +41,8 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
     """
     if not _exists(own):
         return {}
-    own_values, shared_values = sources.read_file(own), sources.read_file(shared)
+    own_values = sources.read_file(own)
+    shared_values = sources.read_file(shared)
     keys = ["node", *(key for key in PER_NODE_KEYS if key not in shared_values)]
     return {
         key: own_values[key].joined

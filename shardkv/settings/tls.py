@@ -189,7 +189,9 @@ class CertificateReloader:
         clock: Callable[[], float],
         roles: Callable[[], Roles] = lambda: Roles(client=True),
     ) -> None:
-        self._files, self._clock, self._roles = files, clock, roles
+        self._files = files
+        self._clock = clock
+        self._roles = roles
         self._fingerprint = tuple(map(_fingerprint_of, files))
         self._material = files.read()
         self._checked_at = self._validated_at = clock()

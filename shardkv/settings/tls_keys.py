@@ -62,7 +62,9 @@ def _elements(data: bytes) -> list[tuple[int, bytes]]:
     """Split consecutive DER elements into their tags and contents."""
     found = []
     while data:
-        tag, length, start = data[0], data[1], 2
+        tag = data[0]
+        length = data[1]
+        start = 2
         if length & 0x80:  # The other bits give the size of the length.
             start += length & 0x7F
             length = int.from_bytes(data[2:start])

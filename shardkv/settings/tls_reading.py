@@ -46,7 +46,8 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> TlsMater
     _check_ca(ca, trusted)
     if certificate is None or key is None:
         return TlsMaterial(_join_pem(trusted))
-    cert_data, key_data = _read_source("tls_cert", certificate), _read_source("tls_key", key)
+    cert_data = _read_source("tls_cert", certificate)
+    key_data = _read_source("tls_key", key)
     if _has_key(cert_data) and not _has_certificate(cert_data) and _has_certificate(key_data):
         raise ConfigError(
             f"tls_cert and tls_key are swapped: {place(certificate)} contains the key and "

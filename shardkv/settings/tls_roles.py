@@ -34,7 +34,8 @@ class Roles(NamedTuple):
                 problems.append(tls_contexts.verification_problem(material, as_client=as_client))
         if self.hosts:
             assert self.server, "only a server has hosts"
-            as_server, names = problems[0], tls_contexts.certificate_names(material)
+            as_server = problems[0]
+            names = tls_contexts.certificate_names(material)
             for host in self.hosts:
                 is_covered = any(tls_contexts.covers(name, host) for name in names)
                 uncovered = "" if is_covered else f"the local certificate does not cover {host}"

@@ -156,7 +156,8 @@ def read(file: Path) -> YamlValue:
             f"{file}: invalid configuration: brackets or indentation are nested too deeply"
         ) from None
     except MarkedYAMLError as error:
-        problem, mark = error.problem or error.context, error.problem_mark or error.context_mark
+        problem = error.problem or error.context
+        mark = error.problem_mark or error.context_mark
         last = max(1, len(text.rstrip().splitlines()))
         if mark is not None and mark.line >= last - 1 and error.context_mark is not None:
             mark = error.context_mark  # Point to the start of the unterminated construct.

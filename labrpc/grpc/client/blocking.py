@@ -97,7 +97,8 @@ class BlockingConnection:
         self._poll = new_poll()
         self._poll.register(connected.fileno(), READABLE)
         self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._request_id = 2  # the ID of the latest request; IDs alternate between 1 and 2
         self._should_give_up: Callable[[], bool] = _never  # of the latest call
         self._timeout = self._deadline = 0.0  # of the latest call

@@ -60,7 +60,8 @@ class PeerChannel:
         on_lost: Callable[[str], None] | None = None,
     ) -> None:
         self._on_lost = on_lost
-        self._opener, self._probes = opener, probes
+        self._opener = opener
+        self._probes = probes
         self._silent_intervals = 0  # the intervals that have begun since the last heartbeat
         self._address = opener.address
         self._queued_bytes_max = queued_bytes_max

@@ -157,7 +157,9 @@ class ConnectionDiagnoser:
         missing: Callable[[], Iterable[Address]],
         refresh: Callable[[], Awaitable[None]],
     ) -> None:
-        self._tls, self._disconnected, self._refresh = tls, missing, refresh
+        self._tls = tls
+        self._disconnected = missing
+        self._refresh = refresh
         self._reported: dict[Address, str] = {}
         self._task: asyncio.Task[None] | None = None
 

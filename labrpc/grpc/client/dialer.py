@@ -129,7 +129,8 @@ class Stream:
     """One stream to a peer. Messages can be read and written after the handshake."""
 
     def __init__(self, call: ByteStream, address: Address) -> None:
-        self._call, self._address = call, address
+        self._call = call
+        self._address = address
         self._messages: MessageStream = messages_of(call)
         self._direct: DirectConnection | None = None
         self._upgrading: asyncio.Task[None] | None = None
@@ -280,7 +281,8 @@ class Stream:
         """
         try:
             async with asyncio.timeout(CLOSE_GRACE_SECONDS):
-                code, details = (await self._call.code()).name, await self._call.details()
+                code = (await self._call.code()).name
+                details = await self._call.details()
         except TimeoutError:
             return StreamLost(Unreachable(f"the connection to {self._address} was lost"))
         if code == "FAILED_PRECONDITION":  # only a handshake is rejected with this code
@@ -350,8 +352,10 @@ class StreamOpener:
         book: AddressBook,
     ) -> None:
         self.address = address
-        self.kind, self._identity = kind, identity
-        self._connection, self.direct = connection, direct
+        self.kind = kind
+        self._identity = identity
+        self._connection = connection
+        self.direct = direct
         self._disconnect = disconnect
         self._book = book
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
@@ -412,7 +416,9 @@ class StreamOpener:
             hello.credential = self._identity.credential(self.address)
         except Refused as refused:
             raise StreamLost(refused) from None
-        hello.direct, hello.upgrade, hello.additional = direct, upgrade, additional
+        hello.direct = direct
+        hello.upgrade = upgrade
+        hello.additional = additional
         hello.heartbeats = not additional  # a blocking connection expects nothing but replies
         return self.kind.wrap(hello)
 

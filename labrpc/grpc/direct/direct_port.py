@@ -58,7 +58,9 @@ class DirectOffer:
     def __init__(self, port: "DirectPort", listener: "_Listener", number: int, caller: str) -> None:
         loop = asyncio.get_running_loop()
         self._port = port
-        self.listener, self.number, self.caller = listener, number, caller
+        self.listener = listener
+        self.number = number
+        self.caller = caller
         self.key = secrets.token_bytes(KEY_BYTES)
         self.is_expected = self.was_awaited = False
         self.made_at = loop.time()
@@ -95,7 +97,8 @@ class DirectPort:
     def __init__(
         self, tls: ssl.SSLContext | None, *, offset: int = 0, connections_max: int = CONNECTIONS_MAX
     ) -> None:
-        self._offset, self._connections_max = offset, connections_max
+        self._offset = offset
+        self._connections_max = connections_max
         self._tls: TlsPort | None = None  # only performs handshakes, and has no port of its own
         if tls is not None:
             self._tls = TlsPort(DirectConnection, tls, handshakes_max=connections_max)
@@ -108,7 +111,8 @@ class DirectPort:
         self._offers: dict[bytes, DirectOffer] = {}
         self._adopting: set[asyncio.Task[object]] = set()
         self._unauthenticated: dict[DirectConnection, asyncio.Task[None]] = {}
-        self._fixed_misses, self._ephemeral_misses = MissedOffers(), MissedOffers()
+        self._fixed_misses = MissedOffers()
+        self._ephemeral_misses = MissedOffers()
         self._fixed_error = ""  # why the latest attempt to open the fixed port failed, if it did
         self._is_closed = False
         self.offers_missed = 0
@@ -331,7 +335,9 @@ class _Listener:
         on_accept: Callable[[socket.socket], None],
         misses: MissedOffers,
     ) -> None:
-        self.number, self._on_accept, self.misses = number, on_accept, misses
+        self.number = number
+        self._on_accept = on_accept
+        self.misses = misses
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         with contextlib.ExitStack() as opened:

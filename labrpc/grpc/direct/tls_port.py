@@ -48,7 +48,8 @@ class TlsPort:
         *,
         handshakes_max: int,
     ) -> None:
-        self._protocol_factory, self._tls = protocol_factory, tls
+        self._protocol_factory = protocol_factory
+        self._tls = tls
         self._handshakes_max = handshakes_max
         self._sockets: list[socket.socket] = []
         self._tasks: dict[asyncio.Task[None], None] = {}

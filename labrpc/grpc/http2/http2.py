@@ -198,10 +198,8 @@ class _Http2(asyncio.Protocol):
         self._sent_since_ping = 0  # in bytes
         self._has_received = False  # since the ping's timeout began
         self._unacknowledged = 0  # received bytes that no window update has returned yet
-        self._window, self._initial_window = (
-            frames.INITIAL_WINDOW_BYTES,
-            frames.INITIAL_WINDOW_BYTES,
-        )
+        self._window = frames.INITIAL_WINDOW_BYTES
+        self._initial_window = frames.INITIAL_WINDOW_BYTES
         self._frame_bytes = frames.INITIAL_FRAME_BYTES
         self._window_updated: asyncio.Future[None] = loop.create_future()
         self._is_paused = False  # whether the send buffer is full
@@ -425,7 +423,8 @@ class Channel:
         tls: Callable[[], ssl.SSLContext] | None,
         open_socket: resolver.OpenSocket | None = None,
     ) -> None:
-        self._address, self._tls = address, tls
+        self._address = address
+        self._tls = tls
         self._open_socket = open_socket
         self._http: _Http2 | None = None
         self._dial_task: asyncio.Task[str] | None = None  # the latest connection attempt

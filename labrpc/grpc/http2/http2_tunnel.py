@@ -63,7 +63,9 @@ class Http2Tunnel:
         """
         if self._partial:
             data = self._partial + data
-        payload, at, size = b"", 0, len(data)
+        payload = b""
+        at = 0
+        size = len(data)
         try:
             while size - at >= HEAD.size:
                 high, low, kind, flags, stream = HEAD.unpack_from(data, at)

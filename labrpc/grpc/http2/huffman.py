@@ -26,7 +26,9 @@ _CODE_BITS: Final = (
 
 def decode(data: bytes) -> bytes:
     """Return the decoded string. Raises ValueError if `data` is not validly coded."""
-    symbols, decoded, code = _symbols(), bytearray(), ""
+    symbols = _symbols()
+    decoded = bytearray()
+    code = ""
     for bit in "".join(f"{byte:08b}" for byte in data):
         code += bit
         if code in symbols:
@@ -40,7 +42,9 @@ def decode(data: bytes) -> bytes:
 @cache
 def _symbols() -> dict[str, int]:
     """Map each code, as a string of binary digits, to its byte value."""
-    symbols, code, previous_bits = {}, 0, 0
+    symbols = {}
+    code = 0
+    previous_bits = 0
     for bits, symbol in sorted((bits, symbol) for symbol, bits in enumerate(_CODE_BITS)):
         code <<= bits - previous_bits
         symbols[f"{code:0{bits}b}"] = symbol

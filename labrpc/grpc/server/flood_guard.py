@@ -237,7 +237,9 @@ class FloodGuard:
     def _close_gate(self, suspender: Suspender) -> None:
         now = self._loop.time()
         if now - self._gate_closed_at >= GATE_INTERVAL_SECONDS and self._is_lagging():
-            self._is_gate_closed, self._gate_closed_at, self._adopt_until = True, now, inf
+            self._is_gate_closed = True
+            self._gate_closed_at = now
+            self._adopt_until = inf
             suspender.set_gate(is_closed=True)
 
     def _update_gate(self, suspender: Suspender) -> None:

@@ -227,8 +227,10 @@ class _Endpoint:
     def __init__(
         self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight, admission: KvAdmission
     ) -> None:
-        self._name, self._method = name, KV_METHODS[name]
-        self._authorizer, self._in_flight = authorizer, in_flight
+        self._name = name
+        self._method = KV_METHODS[name]
+        self._authorizer = authorizer
+        self._in_flight = in_flight
         self._admission = admission
         self._queue: AdmissionQueue = admission.queues[self._method.workload]
         self._loop = asyncio.get_running_loop()
@@ -246,7 +248,8 @@ class _Endpoint:
         self, handle: Callable[[Any, Context], Awaitable[Reply]]
     ) -> Callable[[Any, Context], Awaitable[Reply]]:
         """Count a call's connection against the limit on clients while the call runs."""
-        connections, is_client = self._in_flight.connections, not self._method.is_public
+        connections = self._in_flight.connections
+        is_client = not self._method.is_public
         is_stream = self._declared.client_streaming or self._declared.server_streaming
 
         async def handle_counted(request: Any, context: Context) -> Reply:

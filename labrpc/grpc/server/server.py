@@ -74,7 +74,9 @@ class GrpcServer:
         """
         self._idle_options = options.CLOSE_WHEN_IDLE if close_idle else ()
         self.address = address
-        self._bind, self._tls, self._direct = bind or address, tls, direct
+        self._bind = bind or address
+        self._tls = tls
+        self._direct = direct
         self._direct_port_offset = direct_port_offset
         self._limits = limits or PortLimits()
         self.in_flight = PortInFlight(self._limits)

@@ -65,7 +65,9 @@ class ServerStream:
         Args:
             peer_handlers: Handlers specific to this peer, for methods that are not in `handlers`.
         """
-        self._messages, self._handlers, self._in_flight = messages, handlers, in_flight
+        self._messages = messages
+        self._handlers = handlers
+        self._in_flight = in_flight
         self._peer_handlers = peer_handlers
         self._loop = asyncio.get_running_loop()
         self.policy: CallPolicy | None = None

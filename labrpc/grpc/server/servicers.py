@@ -70,8 +70,10 @@ class WireServices:
         book: AddressBook | None = None,
     ) -> None:
         self._book = book or AddressBook()
-        self._identity, self._in_flight = identity, in_flight
-        self._tls, self._authorizer = tls, authorizer
+        self._identity = identity
+        self._in_flight = in_flight
+        self._tls = tls
+        self._authorizer = authorizer
         self._slots = StreamSlots(in_flight)
         self._exchanges: list[ServerStream] = []
         self._readers: list[asyncio.Task[None]] = []
@@ -208,7 +210,9 @@ class WireServices:
     ) -> AsyncIterator[MessageStream]:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(peer.sender)
-        hello.address, hello.upgrade, hello.heartbeats = self.address, True, peer.heartbeats
+        hello.address = self.address
+        hello.upgrade = True
+        hello.heartbeats = peer.heartbeats
         port = self.direct if peer.direct or peer.upgrade else None
         caller = unquote(context.peer()).partition(":")[2].rpartition(":")[0].strip("[]")
         offer = None if port is None else await port.offer(peer.target, caller)

@@ -13,7 +13,8 @@ class LockFile:
     """A file that starts with `content`. It is ignored unless this process has locked it."""
 
     def __init__(self, path: Path, content: bytes = b"") -> None:
-        self._path, self._content = path, content
+        self._path = path
+        self._content = content
         self._descriptor = held_lock(path)
 
     def inspect(self) -> list[Damage]:

@@ -112,7 +112,9 @@ class Manifest:
             self._hand_over(writer)
 
     def _hand_over(self, writer: int) -> None:
-        end, cached, length = write_offset(writer), len(self._cached), self._verified.length
+        end = write_offset(writer)
+        cached = len(self._cached)
+        length = self._verified.length
         prefix = bytes(self._cached) + os.pread(self._reader, length - cached, cached)
         rest = os.pread(self._reader, end - length, length)
         is_complete = crc32(prefix) == self._verified.checksum and length + len(rest) == end

@@ -32,7 +32,9 @@ class ValueFiles:
     """The large-value files of `disk`, some of which it shares with `other`."""
 
     def __init__(self, disk: LevelDB, other: LevelDB) -> None:
-        self._disk, self._large, self._other = disk, disk.large_values, other.large_values
+        self._disk = disk
+        self._large = disk.large_values
+        self._other = other.large_values
         self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}  # for files that have changed
         self.has_unverified_files = False
         """Whether the last inspection found a changed obsolete file, whose checksum is unknown."""

@@ -38,7 +38,9 @@ class WalStatus:
             return False
         status = newest.stat()
         is_replaced = self._can_find_writer and writer_of(newest) is None
-        self._path, self._seen, self._rewrites = str(newest), None if is_replaced else status, -1
+        self._path = str(newest)
+        self._seen = None if is_replaced else status
+        self._rewrites = -1
         return not is_replaced
 
     def expect_change(self) -> None:

@@ -104,7 +104,8 @@ class LargeValues:
         sink: RecentValueFiles | None,
     ) -> None:
         self._directory = path / DIRECTORY
-        self._source, self._sink = source, sink
+        self._source = source
+        self._sink = sink
         self.find_references = find_references
         self.threshold = maxsize if options.compression else options.large_bytes
         """The minimum size of a value that has its own file."""

@@ -73,7 +73,9 @@ class Backlog:
         is_confirmed = is_throttled or now < self.sheds_until
         if self._timeouts >= (1 if is_confirmed else TIMEOUTS_MIN) and self.may_shed:
             if now >= self.sheds_until:
-                self._rate, self._completed, self._counting_since = inf, 0, now
+                self._rate = inf
+                self._completed = 0
+                self._counting_since = now
             self.sheds_until = now + EVIDENCE_SECONDS
         self.is_shedding = now < self.sheds_until
         if self.is_shedding:
@@ -87,7 +89,9 @@ class Backlog:
         self._completed += completed
         seconds = now - self._counting_since
         if seconds >= min(max(RATE_SHARE_OF_TIMEOUT * timeout, RATE_SECONDS_MIN), RATE_SECONDS_MAX):
-            self._rate, self._completed, self._counting_since = self._completed / seconds, 0, now
+            self._rate = self._completed / seconds
+            self._completed = 0
+            self._counting_since = now
 
     def should_shed(self, pending: Pending, now: float, ahead: int = 0) -> bool:
         """Return whether to fail an operation instead of sending it, and count it if so.

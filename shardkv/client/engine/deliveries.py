@@ -62,7 +62,9 @@ class Delivery(Pending):
     ) -> None:
         op = Op.DELETE if value is None else Op.PUT
         super().__init__(future, key, op, value or b"", None if base is None else base.version)
-        self.base, self.stamp, self.is_plain = base, stamp, is_plain
+        self.base = base
+        self.stamp = stamp
+        self.is_plain = is_plain
         self.persist_id: PersistId | None = None
         self._persisted_id = (SessionId(0), 0)
 

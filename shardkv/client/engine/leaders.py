@@ -72,8 +72,11 @@ class _Call:
         is_poll: bool,
         is_abandoned: Callable[[], bool] | None,
     ) -> None:
-        self.transport, self.gid, self.to = transport, gid, to
-        self.is_poll, self.is_abandoned = is_poll, is_abandoned
+        self.transport = transport
+        self.gid = gid
+        self.to = to
+        self.is_poll = is_poll
+        self.is_abandoned = is_abandoned
         self.due = now + (IDLE_SECONDS if is_poll else LATE_SECONDS_MIN)
         """When the reply may become late or, for a poll, when the node may need a ping."""
         self.limit = asyncio.timeout(None)
@@ -103,7 +106,8 @@ class Leaders:
         self, members: Callable[[GroupId], Sequence[Address]], refresh: Callable[[], None]
     ) -> None:
         self.known: dict[GroupId, Address] = {}
-        self._members, self._refresh = members, refresh
+        self._members = members
+        self._refresh = refresh
         self._loop = asyncio.get_running_loop()
         self._calls: dict[_Call, None] = {}
         self._timer: asyncio.TimerHandle | None = None

@@ -775,7 +775,9 @@ class Operations:
             self._fail(write, OutcomeUnknown("the session expired before a response arrived"))
             return
         session.release(write.seq)
-        write.session, write.seq, write.send_count = None, 0, 0
+        write.session = None
+        write.seq = 0
+        write.send_count = 0
         self._resend(write)
 
     def _on_invalid(self, pending: Pending, message: str) -> None:

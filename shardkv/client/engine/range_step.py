@@ -28,8 +28,12 @@ class StepPending(Pending):
         defers: bool,
     ) -> None:
         super().__init__(future, prefix, Op.DELETE)
-        self.target, self.keys_max, self.defers = shard, keys_max, defers
-        self.prefix, self.start, self.end = prefix, start, end
+        self.target = shard
+        self.keys_max = keys_max
+        self.defers = defers
+        self.prefix = prefix
+        self.start = start
+        self.end = end
         self.is_too_early = False  # Whether the last attempt found the feature level too low.
         self.size += len(start) + len(end or b"")
 

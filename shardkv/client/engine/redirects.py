@@ -97,7 +97,8 @@ class Redirects:
         That group has applied configuration `details[0]`, in which group `details[1]` last had the
         shard.
         """
-        number, holder = details[0], GroupId(details[1]) if len(details) > 1 else NO_GROUP
+        number = details[0]
+        holder = GroupId(details[1]) if len(details) > 1 else NO_GROUP
         if number > config.number:
             return RetryAction.REFRESH
         queried = self.target_group(config, shard)

@@ -104,7 +104,9 @@ class ReplicaLink(Link[ReadPending]):
 
     def enqueue(self, pending: ReadPending) -> None:
         if pending.target_gid != self.gid:  # The ages of another group's members are irrelevant.
-            pending.target_gid, pending.too_stale, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
+            pending.target_gid = self.gid
+            pending.too_stale = False
+            pending.age_ms = UNKNOWN_AGE_MS
         super().enqueue(pending)
 
     def set_members(self, members: Sequence[Address], config_number: int) -> None:

@@ -84,7 +84,10 @@ class CsvReader:
     def __init__(self, file: BinaryIO, encoding: str, options: ImportOptions, warn: Warn) -> None:
         # The limit is global to the process, and its default is below the size limit of a value.
         csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARACTERS_MAX))
-        self._file, self._encoding, self._options, self._warn = file, encoding, options, warn
+        self._file = file
+        self._encoding = encoding
+        self._options = options
+        self._warn = warn
         self._skips_spaces = self._ends_with_newline = False
         self._warnings: set[str] = set()
         self._joined_line: int | None = None

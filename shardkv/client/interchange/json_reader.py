@@ -68,9 +68,13 @@ class JsonReader:
     def __init__(
         self, file: BinaryIO, encoding: str, options: ImportOptions, warn: Warn, *, lines: bool
     ) -> None:
-        self._file, self._encoding, self._options, self._warn = file, encoding, options, warn
+        self._file = file
+        self._encoding = encoding
+        self._options = options
+        self._warn = warn
         self._is_lines = lines
-        self._has_warned, self._has_default_fields = False, not options.selects_fields
+        self._has_warned = False
+        self._has_default_fields = not options.selects_fields
 
     def __iter__(self) -> Iterator[Record]:
         with open_text(self._file, self._encoding) as text:

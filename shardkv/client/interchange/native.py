@@ -210,7 +210,8 @@ def _parse_line(line: str, number: int) -> dict[str, Any]:
 
 
 def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
-    key, value = _field_bytes(fields, "key", number), _field_bytes(fields, "value", number)
+    key = _field_bytes(fields, "key", number)
+    value = _field_bytes(fields, "value", number)
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise BadExport(
             f"line {number}: a key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes long"
@@ -227,7 +228,8 @@ def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
 
 def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
     """Parse a file part that must follow `before`, or start a file if `before` is None."""
-    key, data = _field_bytes(fields, "file", number), _field_bytes(fields, "data", number)
+    key = _field_bytes(fields, "file", number)
+    data = _field_bytes(fields, "data", number)
     size, at = fields.get("size"), fields.get("at")
     expected_at = 0 if before is None else before.at + len(before.data)
     if (

@@ -69,7 +69,9 @@ class Source:
         self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Warn
     ) -> None:
         self._records = _open_reader(file, PurePath(name).suffix.lower(), options, warn)
-        self.rows, self.empty_keys, self.survey = 0, 0, CollectionSurvey()
+        self.rows = 0
+        self.empty_keys = 0
+        self.survey = CollectionSurvey()
         self.duplicates = count_duplicates(self._checked_keys(prefix, options, warn))
 
     def __iter__(self) -> Iterator[Record]:

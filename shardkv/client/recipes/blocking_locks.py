@@ -132,7 +132,9 @@ class _Acquisition:
     _waiting: "asyncio.Task[Any] | None" = None
 
     def __init__(self, lock: locks.Lock, on_loop: LoopCaller, block: LockBlock) -> None:
-        self._lock, self._on_loop, self.block = lock, on_loop, block
+        self._lock = lock
+        self._on_loop = on_loop
+        self.block = block
 
     def acquire(self, free_locks: "FreeLocks | None") -> HeldLock:
         """Wait for the lock. After an exception, the caller must have the loop run `abandon`."""
@@ -200,7 +202,8 @@ class Lock:
             get_caller: Returns the store's `LoopCaller`, which changes after a fork.
             lazy: Whether to call neither of them before the lock is first acquired.
         """
-        self._new_lock, self._get_caller = make, get_caller
+        self._new_lock = make
+        self._get_caller = get_caller
         self._bound_caller: LoopCaller | None = None
         self._get_free_locks: Callable[[], FreeLocks | None] = lambda: None
         self._entered: _Acquisition | None = None
@@ -215,7 +218,9 @@ class Lock:
                 if on_loop != self._bound_caller:
                     self._in_use: dict[str, _Acquisition] = {}
                     self._entered = None
-                    self._on_loop, self._lock, self._bound_caller = on_loop, lock, on_loop
+                    self._on_loop = on_loop
+                    self._lock = lock
+                    self._bound_caller = on_loop
 
     def __enter__(self) -> HeldLock:
         self._bind()

@@ -189,10 +189,8 @@ class Cache:
     async def read(self, name: bytes, timeout: float | None) -> Row:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
-        retry_policy, called = (
-            self._clerk._internals.retry_policy(timeout),
-            self._clerk._internals.clock(),
-        )
+        retry_policy = self._clerk._internals.retry_policy(timeout)
+        called = self._clerk._internals.clock()
         for _ in retry_policy.attempts():
             if not self._is_watching:
                 try:

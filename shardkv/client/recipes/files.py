@@ -213,7 +213,8 @@ class Files:
             FileExists: The mode is `"xb"` and the key exists.
             InvalidArgument: The key or the mode is invalid.
         """
-        name, seconds = encode_key(key), STEP_SECONDS if timeout is None else timeout
+        name = encode_key(key)
+        seconds = STEP_SECONDS if timeout is None else timeout
         match mode.replace("b", "", 1) if isinstance(mode, str) else mode:
             case "r" if if_version is None:
                 return FileOpening(lambda: self._open_reader(name, seconds))

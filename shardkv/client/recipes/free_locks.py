@@ -70,7 +70,8 @@ class FreeLocks:
     """
 
     def __init__(self, calls: "CallingThread", running: "RunningStore[Clerk]") -> None:
-        self.calls, self.running = calls, running
+        self.calls = calls
+        self.running = running
         self.unadopted: dict[ThreadClaim, bool] = {}
         self._contended: set[bytes] = set()  # The prefixes of their claims.
         self._crowded_locks = 0  # A race between threads only makes this count inexact.
@@ -153,7 +154,9 @@ class ThreadClaim:
     _is_adopted = False  # Only the event loop uses it.
 
     def __init__(self, free_locks: FreeLocks, lock: locks.Lock) -> None:
-        self._free_locks, self._lock, self._clerk = free_locks, lock, lock._clerk
+        self._free_locks = free_locks
+        self._lock = lock
+        self._clerk = lock._clerk
         self._key = lock._new_key()
         self._sent = self._clerk._internals.clock()
 

@@ -481,7 +481,8 @@ class Claim:
 
     async def _renew_claim(self, seconds: float) -> None:
         """Renew the claim, retrying for up to `seconds`."""
-        clock, sent = self._clerk._internals.clock, self._clerk._internals.clock()
+        clock = self._clerk._internals.clock
+        sent = self._clerk._internals.clock()
         try:
             gone = await self._clerk._internals.renew_ttls({self.key: self.token}, seconds)
         except Closed:

@@ -19,7 +19,8 @@ class _Waiter:
     __slots__ = ("keys", "overtaken", "turn")
 
     def __init__(self, keys: Sequence[bytes], turn: "asyncio.Future[None]") -> None:
-        self.keys, self.turn = keys, turn
+        self.keys = keys
+        self.turn = turn
         self.overtaken = 0
 
 

@@ -126,8 +126,12 @@ def _partition(
     for count, length in weights:
         if end > start and (run_count + count > count_max or run_length + length > length_max):
             runs.append((start, end))
-            start, run_count, run_length = end, 0, 0
-        end, run_count, run_length = end + 1, run_count + count, run_length + length
+            start = end
+            run_count = 0
+            run_length = 0
+        end = end + 1
+        run_count = run_count + count
+        run_length = run_length + length
     return [*runs, (start, end)]
 
 

@@ -87,7 +87,8 @@ async def snapshot(
     retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0
     if len(keys) == 1:  # A frame with a single get could be served under a read lease.
         return await _read_all(clerk, keys, retry_policy)
-    network, routing = operations.network, await operations.routing(retry_policy.remaining)
+    network = operations.network
+    routing = await operations.routing(retry_policy.remaining)
     loop = asyncio.get_running_loop()
     while True:
         deadline = loop.time() + retry_policy.remaining

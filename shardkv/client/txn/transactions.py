@@ -199,7 +199,8 @@ class Transactions(Operations):
         if self._keepalives is None:
             if self.shared.new_transport is not None:
                 self._owned_transports = (self.shared.new_transport(),)
-            method, owned = self._get_runner().engine.method, self._owned_transports
+            method = self._get_runner().engine.method
+            owned = self._owned_transports
             self._keepalives = self.sibling_engine(ControlOperations, method, ControlLink, *owned)
         return self._keepalives
 

@@ -33,7 +33,8 @@ class View(Generic[V]):
     """
 
     def __init__(self, clerk: "ViewStore", schema: Schema[V]) -> None:
-        self._clerk, self._schema = clerk, schema
+        self._clerk = clerk
+        self._schema = schema
 
     def __repr__(self) -> str:
         return f"<shardkv.aio.View {self._schema}>"
@@ -236,7 +237,8 @@ class View(Generic[V]):
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[str, V]]:
         """Iterate over the keys in a range, with their values, as the blocking view does."""
-        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        stored = self._schema.bound(prefix)
+        more = self._schema.listing(start, end, reverse, after)
         rows = self._clerk.list(stored, limit=limit, timeout=timeout, **more)
         return (self._schema.item(row) async for row in rows)
 
@@ -253,7 +255,8 @@ class View(Generic[V]):
         timeout: float | None = None,
     ) -> ViewPage[V]:
         """Return one page of the keys in a range, with their values, as the blocking view does."""
-        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        stored = self._schema.bound(prefix)
+        more = self._schema.listing(start, end, reverse, after)
         page = await self._clerk.list_page(
             stored, token=token, limit=limit, timeout=timeout, **more
         )
@@ -282,7 +285,8 @@ class ViewWatch(Generic[V]):
     """
 
     def __init__(self, watch: "Watch", schema: Schema[V]) -> None:
-        self._watch, self._schema = watch, schema
+        self._watch = watch
+        self._schema = schema
 
     def __await__(self) -> Generator[Any, Any, Self]:
         return self.__aenter__().__await__()
@@ -325,7 +329,8 @@ class TransactionView(Generic[V]):
     """
 
     def __init__(self, transaction: Transaction, schema: Schema[V]) -> None:
-        self._transaction, self._schema = transaction, schema
+        self._transaction = transaction
+        self._schema = schema
 
     @overload
     async def get(self, key: str) -> V | None: ...

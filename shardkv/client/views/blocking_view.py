@@ -60,7 +60,8 @@ class View(MutableMapping[str, V]):
     """
 
     def __init__(self, store: "BlockingViewStore", schema: Schema[V]) -> None:
-        self._store, self._schema = store, schema
+        self._store = store
+        self._schema = schema
 
     def __repr__(self) -> str:
         return f"<shardkv.View {self._schema}>"
@@ -321,7 +322,8 @@ class View(MutableMapping[str, V]):
             limit: The maximum number of keys, or None for all.
             timeout: The timeout for each page, in seconds.
         """
-        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        stored = self._schema.bound(prefix)
+        more = self._schema.listing(start, end, reverse, after)
         rows = self._store.list(stored, limit=limit, timeout=timeout, **more)
         return map(self._schema.item, rows)
 
@@ -356,7 +358,8 @@ class View(MutableMapping[str, V]):
         Raises:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
-        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        stored = self._schema.bound(prefix)
+        more = self._schema.listing(start, end, reverse, after)
         page = self._store.list_page(stored, token=token, limit=limit, timeout=timeout, **more)
         return self._schema.page(page)
 
@@ -418,7 +421,8 @@ class ViewWatch(Iterator[ViewChange[V]]):
     """
 
     def __init__(self, changes: "Watch", schema: Schema[V]) -> None:
-        self._changes, self._schema = changes, schema
+        self._changes = changes
+        self._schema = schema
         self._undecoded: list[Change] = []  # Keeps an event if its decoding is interrupted.
 
     def __next__(self) -> ViewChange[V]:
@@ -466,7 +470,8 @@ class TransactionView(Generic[V]):
     __iter__ = None
 
     def __init__(self, transaction: Transaction, schema: Schema[V]) -> None:
-        self._transaction, self._schema = transaction, schema
+        self._transaction = transaction
+        self._schema = schema
 
     def __getitem__(self, key: str) -> V:
         value: V = or_default(key, self.get(key, MISSING), MISSING)

@@ -112,7 +112,9 @@ def _classify_nodes(
     """Return the learners without a replica, the nodes catching up, and the non-member nodes."""
     voters = {member.node for member in group.voters}
     learners = {member.node: member for member in group.learners}
-    orphans, catching_up, missing = [], [], []
+    orphans = []
+    catching_up = []
+    missing = []
     for node in spec.nodes:
         if node in voters:
             continue

@@ -92,7 +92,8 @@ class ProgressReporter:
 
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
-        self._last_reason, self._reported_at = "", asyncio.get_running_loop().time()
+        self._last_reason = ""
+        self._reported_at = asyncio.get_running_loop().time()
         self._step: AnyStep | None = None
 
     def report_step(self, step: AnyStep) -> None:

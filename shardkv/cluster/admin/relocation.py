@@ -169,7 +169,8 @@ class Relocation:
 
     async def warn_of_exposure(self, changes: Sequence[MemberChange]) -> None:
         """Report changes that give up a failure domain. They proceed, since they name the nodes."""
-        seen, beats = await self._operator.observe(), await self._operator.fetch_heartbeats()
+        seen = await self._operator.observe()
+        beats = await self._operator.fetch_heartbeats()
         places = {node: place_of(beat.location, beat.work.machine) for node, beat in beats.items()}
         for warning in exposure_warnings(changes, seen, places):
             self._progress(warning)
@@ -355,7 +356,8 @@ def _until_canceled(
 
     def decide(seen: Statuses) -> ReplicaMoveStep:
         nonlocal has_started
-        step, found = next_step(change, seen, avoid), leader_of(change.gid, seen)
+        step = next_step(change, seen, avoid)
+        found = leader_of(change.gid, seen)
         if found is None or found[1].outgoing or found[1].membership_at > found[1].commit:
             return step
         if found[1].promote:

@@ -101,7 +101,8 @@ def next_step(change: MemberChange, seen: Statuses, avoid: Collection[str] = ())
     refusal = _refusal_for(change, group, seen)
     if refusal is not None:
         return refusal
-    missing, leaving = _nodes_to_add(change, group, seen), _voters_to_remove(change, group, seen)
+    missing = _nodes_to_add(change, group, seen)
+    leaving = _voters_to_remove(change, group, seen)
     idle = [m.replica for m in group.learners if m.node in (*change.arriving, *change.departing)]
     if idle:  # These learners will never be promoted. Remove them; arriving nodes are added again.
         return RemoveLearners(change.gid, leader, tuple(idle))
@@ -213,7 +214,8 @@ def _in_flight_step(
     is_requested = arriving == desired and departing == set(change.departing) & voters
     # Self-healing adds several at once.
     if not departing and not change.departing and desired < arriving:
-        learners, is_requested = [member for member in learners if member.node in desired], True
+        learners = [member for member in learners if member.node in desired]
+        is_requested = True
     if not is_requested:
         parts = [f"adding {node}" for node in sorted(arriving)]
         parts += [f"removing {node}" for node in sorted(departing)]

@@ -326,7 +326,9 @@ class UserAdmin:
         random_bytes: Callable[[int], bytes],
         wall_clock: Callable[[], float] = lambda: 0,
     ) -> None:
-        self._transport, self._controller, self._random_bytes = transport, controller, random_bytes
+        self._transport = transport
+        self._controller = controller
+        self._random_bytes = random_bytes
         self._wall_clock = wall_clock
 
     async def users(self) -> UserIndex:

@@ -113,7 +113,8 @@ def settle_cut(
     config = cut.groups[CONTROLLER].contents.config
     if config is None or not cut.unsettled:
         return cut
-    groups, unsettled = {CONTROLLER: cut.groups[CONTROLLER]}, cut.unsettled
+    groups = {CONTROLLER: cut.groups[CONTROLLER]}
+    unsettled = cut.unsettled
     for gid, settled in settle(config, rows).items():
         group = groups[gid] = cut.groups[gid]
         if gid in unsettled:

@@ -92,7 +92,8 @@ class BackupReader:
             ]
             if sorted(number for number, _ in found) != [*range(self.manifest.nshards)]:
                 raise BackupDamaged("the backup does not contain every shard exactly once")
-            self._shards, self._open_files = dict(found), stack.pop_all()
+            self._shards = dict(found)
+            self._open_files = stack.pop_all()
         # Reading a file that is never replaced needs only `read_row` and `read_stale_row`.
         self.files = Files(cast(RecipeStore, self), lambda: 0, Random(0))
 

@@ -140,7 +140,8 @@ class BackupService:
 
     def _find(self, name: NamedGroup) -> LocalGroup:
         gid = GroupId(name.gid)
-        replica, rsm = self._host.replicas.get(gid), self._groups.state_machine(gid)
+        replica = self._host.replicas.get(gid)
+        rsm = self._groups.state_machine(gid)
         if replica is None or replica.stop_reason is not None or rsm is None:
             raise Refused("NOT_FOUND", f"this node has no running replica of group {gid}")
         if name.uuid not in (b"", replica.record.uuid):

@@ -20,7 +20,8 @@ _DRAINING: Final = "rebalancing waits until the drain has finished"
 
 def balance_report(view: ClusterView, policy: HealPolicy) -> BalanceReport:
     """Return the peaks, and what rebalancing is doing or why it does nothing."""
-    context, groups = PlanningContext(view, policy), growth.serving_groups(view)
+    context = PlanningContext(view, policy)
+    groups = growth.serving_groups(view)
     peaks = []
     if groups and all(group.nodes for group in groups):
         kinds = {"shards": (1.0,) * len(view.owners)}

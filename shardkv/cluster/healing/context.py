@@ -35,7 +35,8 @@ class PlanningContext:
     """
 
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
-        self.view, self.policy = view, policy
+        self.view = view
+        self.policy = policy
         self.nodes: Mapping[str, NodeView] = {node.node: node for node in view.nodes}
         self.groups: Mapping[int, GroupView] = {group.gid: group for group in view.groups}
         self.health = {node.node: node_health(node, view, policy) for node in view.nodes}

@@ -47,7 +47,9 @@ class DecisionEvents:
     def __init__(
         self, author: str, record: Callable[[Event], None], clock: Callable[[], float]
     ) -> None:
-        self._author, self._record, self._clock = author, record, clock
+        self._author = author
+        self._record = record
+        self._clock = clock
         self._attempts: dict[str, _Attempts] = {}
         self._count = 0
 

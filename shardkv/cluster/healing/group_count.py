@@ -53,7 +53,8 @@ def absent_nodes(context: PlanningContext, layout: Layout) -> list[str]:
 
 def groups_justified(context: PlanningContext, growth: GrowthView, nodes: Collection[str]) -> int:
     """Return how many groups may be created if only `nodes` can take replicas now."""
-    spare_shards, layout = growth.shards - len(growth.joined), layout_of(context, growth, nodes)
+    spare_shards = growth.shards - len(growth.joined)
+    layout = layout_of(context, growth, nodes)
     absent, needed = absent_nodes(context, layout), groups_needed(layout, spare_shards)
     if not any(context.nodes[node].is_new for node in nodes) and not all(
         context.nodes[node].is_new for node in absent

@@ -151,7 +151,8 @@ def _fill_groups(context: PlanningContext, growth: GrowthView) -> MoveShards | N
 def _create_groups(
     context: PlanningContext, growth: GrowthView, excluded: frozenset[str]
 ) -> CreateGroups | None:
-    usable, view = tuple([n for n in usable_nodes(context) if n not in excluded]), context.view
+    usable = tuple([n for n in usable_nodes(context) if n not in excluded])
+    view = context.view
     if not (needed := groups_justified(context, growth, usable)):
         return None
     layout = layout_of(context, growth, usable)
@@ -191,7 +192,8 @@ def _move_replica(context: PlanningContext, growth: GrowthView) -> Proposal[Move
     members = {(group.gid, member.node) for group in groups.values() for member in group.members}
     held = {(gid, n) for n in context.active for gid, _ in context.nodes[n].replicas}
     busy = {gid for gid, _ in held - members} | {gid for gid in groups if groups[gid].learners}
-    usable, seen = frozenset(usable_nodes(context)), list[FailedPrecondition]()
+    usable = frozenset(usable_nodes(context))
+    seen = list[FailedPrecondition]()
     layout = layout_of(context, growth, usable)
     sources = frozenset([node for node, _ in layout.places if context.is_active(node)])
     for move in replica_moves(layout, frozenset(groups.keys() - busy), sources, usable):
@@ -235,7 +237,8 @@ def _awaited_node(context: PlanningContext, growth: GrowthView, usable: Sequence
         return ""
     absent = absent_nodes(context, layout)
     if down := [node for node in absent if not context.is_running(node)]:
-        state, command = with_verb(down, "is down", "are down"), f"forget {down[0]}"
+        state = with_verb(down, "is down", "are down")
+        command = f"forget {down[0]}"
     else:
         state = f"{', '.join(absent)} cannot take replicas"
         command = f"drain {absent[0]}"
@@ -244,7 +247,8 @@ def _awaited_node(context: PlanningContext, growth: GrowthView, usable: Sequence
 
 def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
     """Return what limits the layout if no step was rejected."""
-    layout, usable = layout_of(context, growth, context.active), usable_nodes(context)
+    layout = layout_of(context, growth, context.active)
+    usable = usable_nodes(context)
     closed = [node for node, _ in layout.places if node not in usable]
     if not _are_caught_up(context, growth):
         return CATCHING_UP

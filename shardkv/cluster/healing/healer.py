@@ -192,7 +192,8 @@ class Healer:
 
     async def _poll(self, view: View) -> None:
         directory = view.directory
-        loop, clients = asyncio.get_running_loop(), directory.client_addresses()
+        loop = asyncio.get_running_loop()
+        clients = directory.client_addresses()
         now = loop.time()
         observer = self._observer
         if observer is None or now - observer.polled_at > LATE_SECONDS:
@@ -281,7 +282,9 @@ class Healer:
             view: The view that was read before the nodes were polled.
             inferred: The states that the migration assigns.
         """
-        seen, policy, observed = self._cluster_view, self._policy, view.directory
+        seen = self._cluster_view
+        policy = self._policy
+        observed = view.directory
         updates = {**inferred, **state_updates(seen)}
         # The migration has to query every empty node, so it waits for those that may be restarting.
         members = {member.node for group in seen.groups for member in group.members}
@@ -346,10 +349,8 @@ class Healer:
 
     async def _handle_drain_move(self, move: DrainMove) -> DrainMoveResult:
         """Apply the preconditions to a target that `ctl drain` has chosen."""
-        view, proposed = (
-            self._directory(),
-            proposed_drain_move(self._cluster_view, self._policy, move),
-        )
+        view = self._directory()
+        proposed = proposed_drain_move(self._cluster_view, self._policy, move)
         if self._observer is None or view is None or proposed is None:
             return DrainMoveResult("")
         if found := objections(*proposed):

@@ -108,7 +108,9 @@ def new_groups(
         leaders: The leader of each existing group. A new group starts on the first of its nodes,
             which is the one whose machine leads the fewest.
     """
-    places, domains, held = dict(layout.places), _Domains(layout), layout.replica_counts()
+    places = dict(layout.places)
+    domains = _Domains(layout)
+    held = layout.replica_counts()
     held.update({node: held[node] + n for node, n in Counter(_members(begun)).items()})
     led = Counter(places[node] or (node,) for node in leaders if node in places)
     first_nodes: dict[frozenset[str], str] = {}

@@ -70,7 +70,9 @@ class LoadMeter:
         operations: Callable[[], Mapping[int, int]],
         machine: str,
     ) -> None:
-        self._spent, self._operations, self._machine = spent, operations, machine
+        self._spent = spent
+        self._operations = operations
+        self._machine = machine
         self._samples: deque[_Sample] = deque()
 
     def measure(self, now: float) -> Utilization:
@@ -79,7 +81,8 @@ class LoadMeter:
         Args:
             now: The current time in seconds.
         """
-        samples, sample = self._samples, _Sample(now, self._spent(), self._operations())
+        samples = self._samples
+        sample = _Sample(now, self._spent(), self._operations())
         if samples and samples[-1].at < now - WINDOW_SECONDS:
             samples.clear()  # All samples are older than the window.
         while len(samples) > 1 and samples[1].at <= now - WINDOW_SECONDS:
@@ -120,8 +123,10 @@ class SaturationGauge:
     """
 
     def __init__(self, spent: Callable[[], ThreadTimes], clock: Callable[[], float]) -> None:
-        self._spent, self._clock = spent, clock
-        self._measured_at, self._times = clock(), spent()
+        self._spent = spent
+        self._clock = clock
+        self._measured_at = clock()
+        self._times = spent()
         self._is_saturated = False
 
     def is_saturated(self) -> bool:

@@ -104,7 +104,8 @@ class ClusterObserver:
         self._slow_until: dict[str, float] = {}
         self._unjoined_since: dict[int, float] = {}
         self._used: dict[str, set[int]] = {}  # the groups in which each node may hold data
-        self._next_creation_at, self._creation_backoff = now, CREATION_BACKOFF_SECONDS
+        self._next_creation_at = now
+        self._creation_backoff = CREATION_BACKOFF_SECONDS
         self._overflows = overflows or Overflows()
         self.polled_at = now
 

@@ -39,7 +39,8 @@ class Overflows:
         self, group: GroupView, nodes: Mapping[str, NodeView], now: float
     ) -> tuple[str, ...]:
         """Return the nodes that must not get a replica of the group now."""
-        held, found = {m.node: m.replica for m in group.members if m.replica not in group.wiped}, []
+        held = {m.node: m.replica for m in group.members if m.replica not in group.wiped}
+        found = []
         for name, node in nodes.items() if group.leader and group.gid != CONTROLLER else ():
             if not node.running or node.volume is None:
                 continue

@@ -164,7 +164,8 @@ def _effect_of(context: PlanningContext, step: HealingStep) -> _Effect | None:
         case AddVoters(gid, _, nodes, _):
             return _replica_effect(context, context.groups[gid], nodes, None, is_optional=False)
         case MoveReplica(gid, _, source, replica, to, _):
-            group, may_stay = context.groups[gid], not context.state(source).must_be_empty
+            group = context.groups[gid]
+            may_stay = not context.state(source).must_be_empty
             effect = _replica_effect(context, group, (to,), replica, is_optional=may_stay)
             is_blocking = blocks_migration(group, context.nodes.get(source))
             is_relief = is_blocking or not context.has_disk_space(source)
@@ -234,7 +235,9 @@ def _shard_effect(
     def tolerance(gid: int) -> FaultTolerance:
         return tolerance_of(context, nodes_of(gid), len(nodes_of(gid)))
 
-    received, gained, shards = Counter[str](), Counter[str](), Counter[str]()
+    received = Counter[str]()
+    gained = Counter[str]()
+    shards = Counter[str]()
     changes, links = [], set[Link]()
     owners, sizes = context.view.owners, context.view.shard_bytes
     for (source, to), route in _routes(owners, sizes, moves, later_moves).items():

@@ -64,7 +64,8 @@ def cancel_change(context: PlanningContext, group: GroupView) -> AbortChange | N
         elif not context.has_disk_space(member.node):
             reason = f"the disk of {member.node} is full"  # `overflows.py` delays the next attempt
         elif _is_orphan(context, group, member):
-            reason, blamed = f"the replica was never created on {member.node}", member.node
+            reason = f"the replica was never created on {member.node}"
+            blamed = member.node
     came_back = (
         not group.moves_live_voter and bool(leaving) and all(map(context.is_running, leaving))
     )

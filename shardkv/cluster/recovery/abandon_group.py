@@ -193,7 +193,8 @@ class AbandonProcedure(Survivors):
         found, others = await self._observe_losses(client, view, gid)
         for _ in range(OBSERVATIONS_MAX):
             await asyncio.sleep(SETTLE_SECONDS)
-            before, logged = found, {one: status.last for one, status in others.items()}
+            before = found
+            logged = {one: status.last for one, status in others.items()}
             found, others = await self._observe_losses(client, view, gid)
             if found == before and all(
                 one in others and others[one].applied >= last for one, last in logged.items()

@@ -94,7 +94,9 @@ class _ShardTrace:
         shard: ShardId,
         others: Mapping[GroupId, Mapping[int, ShardState] | None],
     ) -> None:
-        self._gid, self._shard, self._others = gid, shard, others
+        self._gid = gid
+        self._shard = shard
+        self._others = others
         self._outcome: _Outcome | None = None
 
     def follow(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Outcome | None:
@@ -104,7 +106,8 @@ class _ShardTrace:
         elif record is not None and record.phase in (Phase.MOVING, Phase.LEAVING):
             left = record.number
         for config in history:
-            owner, source = config.shards[self._shard], config.previous[self._shard]
+            owner = config.shards[self._shard]
+            source = config.previous[self._shard]
             if source == NO_GROUP:
                 self._outcome = None  # The shard had no owner, or was already abandoned.
             elif owner == self._gid and source != self._gid:

@@ -120,7 +120,9 @@ class RecoveryProcedure(Survivors):
             )
             self._progress(f"configuration {number}: group {gid} now has UUID {uuid.hex()[:8]}")
         else:
-            choice, uuid, number = decided, record.uuid, view.config.number
+            choice = decided
+            uuid = record.uuid
+            number = view.config.number
             self._progress(f"resuming: group {gid} will be re-created on {choice.node}")
         await self._bootstrap_survivor(choice, uuid)
         await self._wait_for_group(gid, choice.node, uuid, number, deadline)

@@ -57,7 +57,9 @@ async def replay_log(
         ReplicaAdvanced: The replica is making progress under a leader, or is installing a snapshot.
         StopReplica: The log contains a command in a newer format.
     """
-    log, applied, end = replica.core.log, replica.applied, replica.core.log.last
+    log = replica.core.log
+    applied = replica.applied
+    end = replica.core.log.last
     if replica.installing:
         raise ReplicaAdvanced
     rows = Overlay(replica.store.reader)

@@ -499,7 +499,8 @@ class MigrationDriver:
         return batch
 
     async def _request_chunk(self, pull: Pull) -> migration.PullReply | None:
-        is_catching_up, is_wanted = not _pulls_data_rows(pull), self._server.should_pull_shards
+        is_catching_up = not _pulls_data_rows(pull)
+        is_wanted = self._server.should_pull_shards
         if is_catching_up or (pull.shard in self._urgent and not _starts_transfer(pull)):
             bytes_max = CHUNK_BYTES_MAX
         elif is_wanted:

@@ -133,11 +133,10 @@ class RestrictedCaller:
         on_denied: Callable[[PermissionDenied], None],
     ) -> None:
         self.permissions = permissions
-        self.reads, self.writes = (
-            unrestricted_prefixes(permissions.reads),
-            unrestricted_prefixes(permissions.writes),
-        )
-        self._version, self._on_denied = version, on_denied
+        self.reads = unrestricted_prefixes(permissions.reads)
+        self.writes = unrestricted_prefixes(permissions.writes)
+        self._version = version
+        self._on_denied = on_denied
 
     def deny(self, error: PermissionDenied) -> Denied:
         """Report a denied operation and return its result.
@@ -157,7 +156,10 @@ class AuthorizingService:
     def __init__(
         self, service: StoreService, reads: ReadService, owners: SessionOwners, files: ChunkOwners
     ) -> None:
-        self._service, self._reads, self._owners, self._files = service, reads, owners, files
+        self._service = service
+        self._reads = reads
+        self._owners = owners
+        self._files = files
 
     def handler(
         self, caller: RestrictedCaller, method: str, body: bytes, default: CallHandler
@@ -217,7 +219,9 @@ class AuthorizingService:
         rejected: dict[int, Result] = {}
         chunks: dict[int, bytes] = {}
         unchecked: dict[int, ClientRequest] = {}
-        reads, writes, user = caller.reads, caller.writes, caller.permissions.name
+        reads = caller.reads
+        writes = caller.writes
+        user = caller.permissions.name
         owner = self._owners.cache.get
         for at, operation in enumerate(operations):
             if isinstance(operation, Proposal):

@@ -294,7 +294,8 @@ class ChangeFeed:
         """Wait for changes after the request's positions, and return the encoded response."""
         server = self.server
         server.refresh_config(request.config_number)
-        deadline, expirations = self._loop.time() + request.wait_ms / 1000, self._expirations
+        deadline = self._loop.time() + request.wait_ms / 1000
+        expirations = self._expirations
         applied = server.replica.applied
         known = [position.seen for position in request.positions if position.seen is not None]
         if not request.wait_ms or any(seen.index > applied for seen in known):
@@ -430,7 +431,8 @@ class ChangeFeed:
         return applied, tuple(self._read_current_rows([each for each, _ in found]))
 
     def _read_current_rows(self, keys: Sequence[ChangedKey]) -> Iterator[ListEntry]:
-        reader, bytes_left = self.server.replica.store.reader, VALUES_BYTES_MAX
+        reader = self.server.replica.store.reader
+        bytes_left = VALUES_BYTES_MAX
         for shard, key in keys:
             row_key = self.server.machine.row_range(shard)[0] + DATA + key
             data = reader.get(row_key)

@@ -69,7 +69,8 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._clock_listeners.append(listener)
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        started, chunks_before = self._meter.clock(), self._store.chunks_staged
+        started = self._meter.clock()
+        chunks_before = self._store.chunks_staged
         super().apply(entries, rows)
         if self.on_writes is not None:
             self.on_writes(rows.writes())

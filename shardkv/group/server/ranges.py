@@ -84,7 +84,9 @@ async def serve_count(
         return CountReply(rejection)
     machine, reader = server.machine, server.replica.store.reader
     parts, spans, positions = served_spans(server, frame.page, _spans(server, frame))
-    count, with_form, bytes_left = 0, 0, SCAN_BYTES_MAX
+    count = 0
+    with_form = 0
+    bytes_left = SCAN_BYTES_MAX
     others: list[ListEntry] = []
     cursor: tuple[ListEntry, ...] = ()
     for position, (lo, hi) in zip(positions, spans, strict=True):
@@ -122,7 +124,8 @@ def _set_forms_aside(
     Returns:
         The rows that were examined, and how many of them have a form.
     """
-    ttls, reader = server.machine.ttl_table(shard), server.replica.store.reader
+    ttls = server.machine.ttl_table(shard)
+    reader = server.replica.store.reader
     found = 0
     for at, (key, row) in enumerate(rows):
         if (form := form_of(key)) is None:
@@ -185,7 +188,9 @@ class EntryMerge:
         *,
         flags_prefixes: bool = False,
     ) -> None:
-        self._reader, self._bounds, self._skip = reader, bounds, skip
+        self._reader = reader
+        self._bounds = bounds
+        self._skip = skip
         self._flags_prefixes = flags_prefixes
         self._marked: dict[bytes, bytes] = {}  # the value of each common prefix that has one
         self._bytes_left = SCAN_BYTES_MAX

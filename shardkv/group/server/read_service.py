@@ -194,7 +194,9 @@ class ReadService:
         self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
     ) -> bytes:
         service = self._service
-        queue, caller, cost = service.read_queue, CALLER.get(), FRAME_COST + operations
+        queue = service.read_queue
+        caller = CALLER.get()
+        cost = FRAME_COST + operations
         ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
         if ticket is None:
             service.count_shed(caller, operations)

@@ -283,7 +283,8 @@ def read_page(
     machine = server.machine
     shards = [start.shard for start in frame.cursors]
     parts, spans, indexes = served_spans(server, frame, found)
-    rows_max, bytes_max = min(frame.rows_max, LIST_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
+    rows_max = min(frame.rows_max, LIST_ROWS_MAX)
+    bytes_max = min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
         # The value of a write-locked key is undecided, so the page ends before that key.
@@ -348,7 +349,9 @@ class SmallestKeys:
 
     def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
-        rows, last, rows_per_span = self._rows, self._last, 1
+        rows = self._rows
+        last = self._last
+        rows_per_span = 1
         if self._spans_read < len(self._spans):
             self._finish_first_pass(rows_max, bytes_max, values)
         while True:

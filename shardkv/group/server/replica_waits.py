@@ -103,7 +103,8 @@ class ReplicaWaitService:
 
     async def _wait(self, server: GroupServer, request: WaitRequest) -> ReplicaReport | None:
         """Return the report, or None if this replica is not the leader throughout the wait."""
-        replica, until = server.replica, self._loop.time() + request.wait_ms / 1000
+        replica = server.replica
+        until = self._loop.time() + request.wait_ms / 1000
         if not replica.is_leader:
             return None
         server.refresh_config(request.config_number)

@@ -128,7 +128,8 @@ class StoreService:
 
     async def _pace_frame(self, frame: Frame, method: str, caller: Caller) -> Reply:
         """Handle a frame once compaction can keep up with its writes, or have it resent."""
-        server, size = self.groups.get(frame.gid), stored_bytes(frame.operations)
+        server = self.groups.get(frame.gid)
+        size = stored_bytes(frame.operations)
         if (
             server is None
             or not (size and server.rsm.is_leader)
@@ -144,7 +145,8 @@ class StoreService:
             delay = self._loop.time() - arrived_at
             reply = await self.handle_frame(frame, method, caller)
         else:
-            reply, delay = Reply(Status.BUSY, server.machine.config_number), RETRY_SECONDS
+            reply = Reply(Status.BUSY, server.machine.config_number)
+            delay = RETRY_SECONDS
         return _with_delay(reply, delay + reply.delay_ms / 1000) if caller.is_annotated else reply
 
     async def handle_frame(

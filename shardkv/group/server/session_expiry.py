@@ -114,7 +114,8 @@ class LeaderExpiryState:
         self, shard: ShardId, used: Sequence[SessionPosition], before: _IdleSince
     ) -> list[Command]:
         """Return the expiry commands that are due for one shard."""
-        machine, rows = self._server.machine, self._server.replica.store.reader
+        machine = self._server.machine
+        rows = self._server.replica.store.reader
         stats, now = machine.idempotency_stats(rows, shard), self._loop.time()
         if stats is None:  # another group serves it
             self._age_recorded_at.pop(shard, None)
@@ -179,7 +180,9 @@ class LeaderExpiryState:
 
     async def record_ages(self) -> None:
         """Record the age of each shard that has idempotency records."""
-        rows, now, commands = self._server.replica.store.reader, self._loop.time(), []
+        rows = self._server.replica.store.reader
+        now = self._loop.time()
+        commands = []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
             stats = self._server.machine.idempotency_stats(rows, shard)
@@ -212,7 +215,8 @@ class LeaderExpiryState:
             stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
             if opened is None or stats is None:
                 continue
-            note, positions = opened.session, [position for _, position in sessions]
+            note = opened.session
+            positions = [position for _, position in sessions]
             recorded_at = self._age_recorded_at.setdefault(shard, self._loop.time())
             # All of these sessions have been idle since this age.
             age = stats.age + int((sessions[-1][0] - recorded_at) * 1000)

@@ -59,7 +59,9 @@ class SessionOwners:
     ) -> None:
         self.cache: dict[Session, str] = {}
         """The cache of known owners."""
-        self._transport, self._groups, self._view = transport, groups, view
+        self._transport = transport
+        self._groups = groups
+        self._view = view
         self._lookups: SingleFlight[Session, str | None] = SingleFlight()
         transport.serve(OWNER, self._handle_query)
 

@@ -72,7 +72,9 @@ class _ScanStep:
             if row.startswith(HEAD, ROW_OVERHEAD_BYTES):
                 stored, chunked = _file_sizes(row[ROW_OVERHEAD_BYTES:])
             size = len(key) + stored + chunked
-            keys, total, file_total = keys + 1, total + size - chunked, file_total + chunked
+            keys = keys + 1
+            total = total + size - chunked
+            file_total = file_total + chunked
             totals = self.prefixes.setdefault(grouping_prefix(key, self._options), [0, 0])
             totals[0] += 1
             totals[1] += size

@@ -72,7 +72,8 @@ class TrafficSampler:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.skip = 0
         """The number of operations that precede the next sample."""
-        self.reads, self.writes = Traffic(), Traffic()
+        self.reads = Traffic()
+        self.writes = Traffic()
         self._clock = clock
         self._rng = Random(0)
         self._interval = 1
@@ -124,7 +125,8 @@ class TrafficSampler:
             traffic, key = self.writes, keys[int(self._rng.random() * len(keys))]
             count *= len(keys)
         else:
-            traffic, key = self.reads, operation if isinstance(operation, bytes) else operation.key
+            traffic = self.reads
+            key = operation if isinstance(operation, bytes) else operation.key
         shard = routing(key)
         traffic.totals[shard] = traffic.totals.get(shard, 0) + count
         traffic.shards[shard] = traffic.shards.get(shard, 0.0) + count * weight

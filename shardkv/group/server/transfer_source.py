@@ -183,7 +183,9 @@ class TransferSource:
 
     async def _maybe_freeze(self, request: PullRequest) -> None:
         """Freeze the shard if the backlog is small or throttling has failed."""
-        machine, shard, transfer_id = self.machine, request.shard, request.transfer_id
+        machine = self.machine
+        shard = request.shard
+        transfer_id = request.transfer_id
         record = machine.record(shard)
         counter = cursor_counter(request.cursor)
         wanted = (Phase.MOVING, request.number, transfer_id)

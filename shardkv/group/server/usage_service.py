@@ -31,7 +31,8 @@ class UsageService:
     """Serves the RPCs of `shardkv/protocol/usage.py`."""
 
     def __init__(self, transport: Transport, service: StoreService, sizes: ShardSizes) -> None:
-        self._service, self._sizes = service, sizes
+        self._service = service
+        self._sizes = sizes
         transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
         transport.serve(HOT, rpc_handler(HotRequest, self.hot))
         transport.serve(SIZES, rpc_handler(Empty, self.sizes))
@@ -73,7 +74,8 @@ class UsageService:
             rates = sampler.key_rates(traffic, request.limit, request.prefix)
             return tuple([(key, _scaled(rate)) for key, rate in rates])
 
-        reads, writes = sampler.shard_rates(sampler.reads), sampler.shard_rates(sampler.writes)
+        reads = sampler.shard_rates(sampler.reads)
+        writes = sampler.shard_rates(sampler.writes)
         shards = [
             (shard, _scaled(reads.get(shard, 0)), _scaled(writes.get(shard, 0)))
             for shard in reads | writes

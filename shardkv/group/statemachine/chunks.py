@@ -64,7 +64,8 @@ def pull(rows: Reader, source: OutgoingShard, cursor: bytes, bytes_max: int) -> 
         left = total
     else:
         changed, next_counter = _read_changed_rows(rows, source, counter, bytes_max)
-        found, next_cursor = tuple(sorted(changed.items())), changes_cursor(next_counter)
+        found = tuple(sorted(changed.items()))
+        next_cursor = changes_cursor(next_counter)
         left = total - next_counter
     transfer = source.shard, source.number, source.transfer_id
     chunk = Chunk(*transfer, cursor, next_cursor, found, source.level)

@@ -197,7 +197,8 @@ def expired_idempotency_keys(
 ) -> Iterator[bytes]:
     """Yield the age index keys of the records that have expired at this shard age, oldest first."""
     if age >= RETENTION_MS:
-        lo, hi = max(prefix + _AGE_INDEX_PREFIX, cursor.up_to), _expired_end(prefix, age)
+        lo = max(prefix + _AGE_INDEX_PREFIX, cursor.up_to)
+        hi = _expired_end(prefix, age)
         if lo < hi:
             for key, _ in rows.range(lo, hi):
                 yield key

@@ -452,7 +452,8 @@ class OwnedShards:
 
     def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
         """Return how many change rows would remain after `pull` with a change row cursor."""
-        source, counter = self._outgoing_shard(request), cursor_counter(request.cursor)
+        source = self._outgoing_shard(request)
+        counter = cursor_counter(request.cursor)
         if isinstance(source, Answer):
             return source
         assert counter is not None and request.transfer_id == source.transfer_id, request

@@ -86,7 +86,8 @@ class IllegalTransition(AssertionError):
 
     def __init__(self, phase: Phase, event: Event) -> None:
         super().__init__(f"a shard in phase {phase.name} cannot be {event.value}")
-        self.phase, self.event = phase, event
+        self.phase = phase
+        self.event = event
 
 
 def next_phase(phase: Phase, event: Event) -> Phase:

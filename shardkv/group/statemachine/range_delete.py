@@ -122,7 +122,9 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
         has_heads = any(row.startswith(_HEADS, ROW_OVERHEAD_BYTES) for _, row in head.rows)
         has_locked = has_locks and any(map(txns.is_locked, keys))
         if are_ordinary(keys) and not has_heads and not has_locked:
-            to_delete, examined, bytes_left = keys, len(keys), bytes_left - head.size
+            to_delete = keys
+            examined = len(keys)
+            bytes_left = bytes_left - head.size
             highest = max(row_versions(head.rows), default=0)
             lo = end if head.is_complete else base + keys[-1] + b"\0"
     for row_key, row in visible_rows(rows, base, lo, hi):

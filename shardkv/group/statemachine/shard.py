@@ -214,7 +214,8 @@ class HeldShard:
         self.batches.clear_cache()
         assert record.taken_in <= record.number, record
         assert (record.generation == NO_GENERATION) == (record.phase is Phase.ABSENT), record
-        stored, serves = self._stored_versions(rows), record.phase in SERVING_PHASES
+        stored = self._stored_versions(rows)
+        serves = record.phase in SERVING_PHASES
         self.highest, self.highest_deleted, self.epoch_start = stored if serves else (0, 0, 0)
         self.epoch_number = config_of_version(stored[2])  # also reported for a frozen shard
         started_serving = self.update_serving(number)

@@ -213,7 +213,8 @@ class StoreMachine(OwnedShards):
         last, begin = None, prefix
         for shard, after in zip(shards, cursors, strict=True):
             if after != last:  # rare: a listing usually resumes after the same key in all shards
-                last, begin = after, prefix if after is None else max(prefix, after + b"\0")
+                last = after
+                begin = prefix if after is None else max(prefix, after + b"\0")
             held = self.shards[shard]
             if not self._is_served(held):
                 found.append(self.not_served(held))

@@ -227,7 +227,9 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
 
 def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
     """Validate and store a prepared part. The result's details are as for a `Commit`."""
-    txns, id_, writes = held.txns, command.id, command.writes
+    txns = held.txns
+    id_ = command.id
+    writes = command.writes
     is_piece = command.is_piece
     if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
         return _LOCK_CONFLICT

@@ -73,7 +73,9 @@ class AccessFeed:
         starts_protected: bool = False,
         wall_clock: Callable[[], float] = no_clock,
     ) -> None:
-        self._directory, self._run_in_thread, self._age_max = directory, run_in_thread, age_max
+        self._directory = directory
+        self._run_in_thread = run_in_thread
+        self._age_max = age_max
         self._saved = access_file.read(directory)
         self._access = NO_ACCESS if self._saved is None and not proves else self._saved
         users = None if self._access is None else access_file.decode_users(self._access)
@@ -136,7 +138,9 @@ class AccessFeed:
             write_marker: Marks the directory so that versions without authentication do not open
                 it.
         """
-        self._client, self._feed, self._write_marker = client, feed, write_marker
+        self._client = client
+        self._feed = feed
+        self._write_marker = write_marker
         self._backoff = Backoff(rng)
         feed.listen(self._on_access_change)
         self._check_staleness()

@@ -65,7 +65,8 @@ class AuditLog:
     def __init__(
         self, write: Callable[[bytes], None] | None = None, when: Callable[[], str] = str
     ) -> None:
-        self._write, self._timestamp = write, when
+        self._write = write
+        self._timestamp = when
         self._suppressed: dict[tuple[Event, AuditEvent], _SuppressedEvents] = {}
         self.refusals: Counter[AuditEndpoint] = Counter()
 

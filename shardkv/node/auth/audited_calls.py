@@ -51,7 +51,9 @@ class AuditedCalls:
     def __init__(
         self, authorizer: RpcAuthorizer, authenticator: Authenticator, endpoint: AuditEndpoint
     ) -> None:
-        self._authorizer, self._authenticator, self._endpoint = authorizer, authenticator, endpoint
+        self._authorizer = authorizer
+        self._authenticator = authenticator
+        self._endpoint = endpoint
         self.subscribe = authorizer.subscribe
         authorizer.on_denied = self._on_denied
 
@@ -115,7 +117,9 @@ class _AuditedPeer:
     def __init__(
         self, caller: CallPolicy | None, authenticator: Authenticator, audit_event: AuditEvent
     ) -> None:
-        self._caller, self._authenticator, self._audit_event = caller, authenticator, audit_event
+        self._caller = caller
+        self._authenticator = authenticator
+        self._audit_event = audit_event
 
     def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         if self._caller is not None:
@@ -226,7 +230,8 @@ def _describe_restore(before: View | None, after: View, verb: str) -> str:
         return f"record backup time {Reserved.LAST_BACKUP.read(new)}"
     if before is None:
         return f"publish or adopt configuration {number}, or change its settings"
-    old, grow = before.directory, "on" if auto_grow_enabled(new) else "off"
+    old = before.directory
+    grow = "on" if auto_grow_enabled(new) else "off"
     changes = [] if number == before.config.number else [f"{verb} configuration {number}"]
     for kind, text in _RECORD_TEXTS.items():
         for index, value in kind.read_all(new).items():

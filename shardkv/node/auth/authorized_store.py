@@ -245,7 +245,8 @@ class AuthorizedInternals:
     """The methods of `ClientInternals` that the endpoints may call for a restricted user."""
 
     def __init__(self, store: AuthorizedClerk) -> None:
-        self._store, self._unrestricted = store, internals_of(store.clerk)
+        self._store = store
+        self._unrestricted = internals_of(store.clerk)
 
     def read_row(self, key: bytes, timeout: float | None = None) -> Awaitable[Row]:
         self._store.require(READ, key)
@@ -274,7 +275,8 @@ class AuthorizedFiles:
     """
 
     def __init__(self, store: AuthorizedClerk, files: Files) -> None:
-        self._store, self._files = store, files
+        self._store = store
+        self._files = files
 
     @overload
     def open(

@@ -46,7 +46,9 @@ class CredentialVerifier:
         now: Callable[[], float],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        self.authenticator, self.now, self.random_bytes = authenticator, now, random_bytes
+        self.authenticator = authenticator
+        self.now = now
+        self.random_bytes = random_bytes
         self._key = random_bytes(32)
         self._passwords = PasswordChecker(run_in_thread, now, self._key)
         self._cache: dict[tuple[bytes, str], tuple[User, GuessSource | None]] = {}

@@ -98,10 +98,13 @@ class NodeTls:
         clock: Callable[[], float],
         addresses: Sequence[tuple[str, str]] = (),
     ) -> None:
-        self._request_client_certs, self._known, self._addresses = ask_clients, known, addresses
+        self._request_client_certs = ask_clients
+        self._known = known
+        self._addresses = addresses
         self._clock = clock
         self._reloader = reloader = CertificateReloader(files, clock, self._roles)
-        self._validated, self._validated_at = reloader.current(), clock()
+        self._validated = reloader.current()
+        self._validated_at = clock()
         self._was_client = self._is_client()
         self._not_after = self._warn_from = 0.0
         self._problems: tuple[str, ...] = ()
@@ -133,11 +136,15 @@ class NodeTls:
         self._problems = problems
 
     def _validate_if_changed(self) -> None:
-        material, is_client, now = self._reloader.current(), self._is_client(), self._clock()
+        material = self._reloader.current()
+        is_client = self._is_client()
+        now = self._clock()
         # A certificate that is not valid yet becomes valid without any change.
         is_due = self._problems and now - self._validated_at >= REVALIDATE_SECONDS
         if material is not self._validated or is_client != self._was_client or is_due:
-            self._validated, self._was_client, self._validated_at = material, is_client, now
+            self._validated = material
+            self._was_client = is_client
+            self._validated_at = now
             self._validate()
 
     def not_after(self) -> float:

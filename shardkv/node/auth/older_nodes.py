@@ -33,7 +33,9 @@ class OldNodeFilter:
     def __init__(
         self, inner: Authorizer | None, authenticator: Authenticator, *, only_nodes: bool
     ) -> None:
-        self._inner, self._authenticator, self._only_nodes = inner, authenticator, only_nodes
+        self._inner = inner
+        self._authenticator = authenticator
+        self._only_nodes = only_nodes
         self.subscribe = authenticator.listen if inner is None else inner.subscribe
 
     async def authenticate(self, peer: PeerInfo) -> None:

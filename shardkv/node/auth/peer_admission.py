@@ -92,13 +92,15 @@ class KnownNodes:
         clock: Callable[[], float],
     ) -> None:
         self._own = {node: tuple(addresses)}
-        self._file, self._members = file, members
+        self._file = file
+        self._members = members
         self._registered: Mapping[str, tuple[str, ...]] = read_nodes_file(file)
         self._seed_addresses: dict[str, tuple[str, ...]] = {}
         self.is_controller_reachable: Callable[[], bool] = lambda: False
         self.is_responding: Callable[[str], bool] = lambda _: False
         """Returns whether a node was last seen responding at its registered address."""
-        self._clock, self._started_at = clock, clock()
+        self._clock = clock
+        self._started_at = clock()
         self._first_update_at: float | None = None  # time of the controller's first response
 
     def update_registered(self, registered: Iterable[tuple[str, Iterable[str]]]) -> None:
@@ -197,7 +199,9 @@ class NodeGuard:
     """Restricts node-only RPCs on the client port to nodes. Each connection has one instance."""
 
     def __init__(self, sender: str, names: Sequence[str], known: KnownNodes) -> None:
-        self._sender, self._names, self._known = sender, names, known
+        self._sender = sender
+        self._names = names
+        self._known = known
 
     def authorize_call(self, method: str, body: bytes, default: CallHandler) -> CallHandler:
         """See `labrpc.grpc.server.authorization.CallPolicy`."""

@@ -56,7 +56,9 @@ class RestrictedCalls:
     def __init__(
         self, user: User, version: int, keys: Keys, on_denied: Callable[[PermissionDenied], None]
     ) -> None:
-        self._user, self._version, self._keys = user, version, keys
+        self._user = user
+        self._version = version
+        self._keys = keys
         self._caller = (
             None if ALL in user.writes else RestrictedCaller(user.permissions, version, on_denied)
         )
@@ -105,9 +107,12 @@ class RpcAuthorizer:
         keys: Keys = lambda: None,
         accepted: Iterable[bytes] = (),
     ) -> None:
-        self._authenticator, self._cluster = authenticator, cluster
+        self._authenticator = authenticator
+        self._cluster = cluster
         self.set_secrets(secret, accepted)
-        self._known, self._only_nodes, self._keys = known, only_nodes, keys
+        self._known = known
+        self._only_nodes = only_nodes
+        self._keys = keys
         self.subscribe = authenticator.listen
         self.on_denied: Callable[[PeerInfo, PermissionDenied], None] = lambda *_: None
         """Called for each operation that is denied within a call."""

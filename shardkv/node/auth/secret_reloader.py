@@ -47,13 +47,17 @@ class SecretReloader:
         rejecting_peers: Callable[[bytes], Awaitable[Collection[str] | None]],
         on_change: Callable[[], None],
     ) -> None:
-        self._read, self._read_accepted = read, read_accepted
-        self._rejecting_peers, self._on_change = rejecting_peers, on_change
+        self._read = read
+        self._read_accepted = read_accepted
+        self._rejecting_peers = rejecting_peers
+        self._on_change = on_change
         # The last usable contents of the two files.
-        self._main, self._second = read(), read_accepted()
+        self._main = read()
+        self._second = read_accepted()
         self._seen = {self._main, self._second}  # for recognizing truncated copies
         self._file_problems: tuple[str, ...] = ()
-        self._previous, self._overlap_ends = b"", 0.0
+        self._previous = b""
+        self._overlap_ends = 0.0
         self._lock = asyncio.Lock()
         self.current = self._main
         """The secret that the node presents, or b"" if it has none."""
@@ -99,7 +103,9 @@ class SecretReloader:
 
         The files are independent, so that a damaged main file cannot prevent a revocation.
         """
-        main, second, errors = self._main, self._second, []
+        main = self._main
+        second = self._second
+        errors = []
         try:
             found = self._if_complete(self._read(), "the secret file")
             if main and not found:

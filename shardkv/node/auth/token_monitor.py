@@ -81,7 +81,8 @@ class TokenMonitor:
 
     async def _expire_tokens(self) -> None:
         while True:
-            users, now = self._authenticator.current, self._authenticator.wall_clock()
+            users = self._authenticator.current
+            now = self._authenticator.wall_clock()
             expiries = () if users is None else users.expiries
             passed = bisect_right(expiries, now)
             if passed != bisect_right(expiries, self._checked_at):

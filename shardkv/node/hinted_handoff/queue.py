@@ -122,14 +122,20 @@ class HintedWriteQueue:
         has_disk_space: Callable[[], bool] = lambda: True,
         is_durable: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.node, self.prefixes = node, tuple(prefixes)
+        self.node = node
+        self.prefixes = tuple(prefixes)
         self.is_stopping = False
         self.counts = dict.fromkeys(("kept", "delivered", "copied", "dropped"), 0)
         self._covered = tuple(prefix.encode() for prefix in prefixes)
-        self._disk, self._deliveries, self._clerk = disk, deliveries, clerk
-        self._replicas, self._routing, self._rng = replicas, routing, rng
+        self._disk = disk
+        self._deliveries = deliveries
+        self._clerk = clerk
+        self._replicas = replicas
+        self._routing = routing
+        self._rng = rng
         self._view = NodeView(replicas, clerk, deliveries.network, routing)
-        self._wall_ms, self._has_disk_space = wall_ms, has_disk_space
+        self._wall_ms = wall_ms
+        self._has_disk_space = has_disk_space
         self._is_durable = is_durable
         self._loop = asyncio.get_running_loop()
         self._hints: dict[bytes, KeyHints] = {}
@@ -366,7 +372,8 @@ class HintedWriteQueue:
             return await self._hint_unanswered(key, KeyHints(head=hint, since_ms=self._wall_ms()))
         # The attempt may still be applied, so it becomes the delivery, with its ID and its base.
         assert attempt.base is not None, "an unconditional attempt is never hinted"
-        head, number = hint._replace(base=attempt.base), DedupId(*attempt.dedup_id)
+        head = hint._replace(base=attempt.base)
+        number = DedupId(*attempt.dedup_id)
         hints = KeyHints(head=head, dedup_id=number, since_ms=self._wall_ms())
         try:
             self._check_capacity(key, hints)

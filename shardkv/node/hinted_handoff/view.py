@@ -59,8 +59,10 @@ class NodeView:
     def __init__(
         self, replicas: Replicas, clerk: Clerk, network: Network, routing: Routing
     ) -> None:
-        self._replicas, self._clerk = replicas, clerk
-        self._network, self._routing = network, routing
+        self._replicas = replicas
+        self._clerk = clerk
+        self._network = network
+        self._routing = routing
         self._recent: dict[bytes, KeyState] = {}  # oldest first
         self._recent_bytes = 0
 

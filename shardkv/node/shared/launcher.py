@@ -128,7 +128,9 @@ def _import_path() -> list[str]:
 
 
 async def _read_to_end(pipe: int) -> str:
-    loop, readable, output = asyncio.get_running_loop(), asyncio.Event(), b""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    output = b""
     os.set_blocking(pipe, False)
     loop.add_reader(pipe, readable.set)
     try:

@@ -151,7 +151,9 @@ def bitfield_ro(rows: Rows, args: Args) -> Reply:
 
 def _parse_subcommands(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
     """Parse subcommands into `(operation, signed, width, offset, operand, overflow mode)`."""
-    steps, at, overflow = [], 0, b"WRAP"
+    steps = []
+    at = 0
+    overflow = b"WRAP"
     while at < len(words):
         word = words[at].upper()
         if word == b"OVERFLOW" and at + 1 < len(words):

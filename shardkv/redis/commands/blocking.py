@@ -35,7 +35,10 @@ class WouldBlock(Exception):
 
     def __init__(self, keys: Args, seconds: float | None, empty: Reply, retry_args: Args) -> None:
         super().__init__()
-        self.keys, self.seconds, self.empty, self.retry_args = keys, seconds, empty, retry_args
+        self.keys = keys
+        self.seconds = seconds
+        self.empty = empty
+        self.retry_args = retry_args
 
 
 def can_block(name: str, args: Args) -> bool:

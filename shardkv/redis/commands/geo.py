@@ -146,7 +146,8 @@ class _Axis:
         size = 2 * edge / (1 << bits)
         self._here = int((center + edge) / size)
         low = self._here * size - edge
-        self._below, self._above = low - (center - span), center + span - (low + size)
+        self._below = low - (center - span)
+        self._above = center + span - (low + size)
         self.is_covered = max(self._below, self._above) <= size
 
     def reaches(self, step: int) -> bool:
@@ -263,7 +264,8 @@ class GeoSearchOptions:
         extent = math.hypot(width, height) / 2 if self.sides else width / 2
         found: list[GeoMatch] = []
         for low, high in score_ranges(self.center, width / 2, height / 2, extent):
-            start, stop = value.count_below(low, False), value.count_below(high, False)
+            start = value.count_below(low, False)
+            stop = value.count_below(high, False)
             for member, score in value.slice(start, stop):
                 if self.is_any and len(found) == self.count:
                     break
@@ -336,7 +338,8 @@ def _parse_options(
             search = replace(search, center=_parse_coordinates(words[at + 1], words[at + 2]))
             at += 2
         elif is_geosearch and word == b"BYRADIUS" and remaining >= 2 and not _has_shape(search):
-            radius, unit = _parse_size(words[at + 1], "radius"), _parse_unit(words[at + 2])
+            radius = _parse_size(words[at + 1], "radius")
+            unit = _parse_unit(words[at + 2])
             search = replace(search, radius=radius * unit, unit=unit)
             at += 2
         elif is_geosearch and word == b"BYBOX" and remaining >= 3 and not _has_shape(search):

@@ -180,7 +180,9 @@ def _estimate_count(registers: bytearray) -> int:
 def _sigma(x: float) -> float:
     if x == 1:
         return math.inf
-    y, total, before = 1.0, x, -1.0
+    y = 1.0
+    total = x
+    before = -1.0
     while total != before:
         x, before = x * x, total
         total += x * y
@@ -191,7 +193,9 @@ def _sigma(x: float) -> float:
 def _tau(x: float) -> float:
     if x in (0.0, 1.0):
         return 0.0
-    y, total, before = 1.0, 1 - x, -1.0
+    y = 1.0
+    total = 1 - x
+    before = -1.0
     while total != before:
         x, before = math.sqrt(x), total
         y /= 2

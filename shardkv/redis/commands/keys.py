@@ -64,7 +64,9 @@ def value_for_move(value: bytes | Value) -> bytes | Value:
 
 def copy(rows: Rows, args: Args) -> Reply:
     source, target, *words = args
-    db, replaces, at = rows.db, False, 0
+    db = rows.db
+    replaces = False
+    at = 0
     while at < len(words):
         word = words[at].upper()
         if word == b"REPLACE":

@@ -167,7 +167,9 @@ def ltrim(rows: Rows, args: Args) -> Reply:
 
 def lpos(rows: Rows, args: Args) -> Reply:
     key, item, *words = args
-    rank, count, maxlen = 1, None, 0
+    rank = 1
+    count = None
+    maxlen = 0
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
     for word, text in zip(words[::2], words[1::2], strict=True):

@@ -290,7 +290,9 @@ class Interpreter:
         if count > len(words) - 1:
             raise ErrorReply("ERR Number of keys can't be greater than number of args")
         keys, rest = words[1 : count + 1], words[count + 1 :]
-        self._rows, self._find, self._may_write = rows, find, may_write
+        self._rows = rows
+        self._find = find
+        self._may_write = may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
         script = self.compile_script(text)
         succeeded, found, line = self._run(script, *tables, rows.rng.getrandbits(31))
@@ -512,7 +514,8 @@ class Interpreter:
 
     def _error_reply(self, error: Any, script: bytes, line: int | None) -> ErrorReply:
         """Return the error reply for a script that failed."""
-        sha, location = _sha1(script).decode(), f", on @user_script:{line}" if line else ""
+        sha = _sha1(script).decode()
+        location = f", on @user_script:{line}" if line else ""
         text: Any = error
         if lua_type(error) == "table":
             text = dict(error.items()).get(b"err")

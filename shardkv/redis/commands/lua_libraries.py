@@ -336,7 +336,9 @@ def struct_pack(args: Arguments) -> bytes:
 
 def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
     """Return the unpacked values, followed by the position of the first unread byte."""
-    form, data, at = args.text(1), args.text(2), int(args.number(3, 1)) - 1
+    form = args.text(1)
+    data = args.text(2)
+    at = int(args.number(3, 1)) - 1
     if at < 0:
         raise ValueError("offset must be 1 or greater")
     found: list[Plain] = []

@@ -297,14 +297,19 @@ def _parse_range(
         by: BYSCORE or BYLEX for a command with a fixed range type, or None to take the type from
             `words`.
     """
-    kind, is_reverse, with_scores = by or b"", False, False
-    offset, count, at = 0, -1, 0
+    kind = by or b""
+    is_reverse = False
+    with_scores = False
+    offset = 0
+    count = -1
+    at = 0
     while at < len(words):
         word = words[at].upper()
         if word == b"WITHSCORES":
             with_scores = True
         elif word == b"LIMIT" and at + 2 < len(words):
-            offset, count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
+            offset = parse_integer(words[at + 1])
+            count = parse_integer(words[at + 2])
             at += 2
         elif by is None and word == b"REV" and not is_reverse:
             is_reverse = True
@@ -440,12 +445,15 @@ def _split_input_keys(args: Args, name: str) -> tuple[Args, Args]:
 
 
 def _parse_combine_options(rows: Rows, args: Args, name: str) -> CombineOptions:
-    is_store, has_weights = name.endswith("store"), not name.startswith("zdiff")
+    is_store = name.endswith("store")
+    has_weights = not name.startswith("zdiff")
     keys, words = _split_input_keys(args, name)
     count = len(keys)
     _check_inputs(rows, keys, name)  # Report key errors before errors in the weights.
     weights: Sequence[float] = [1.0] * count
-    aggregate, with_scores, at = AGGREGATES[b"SUM"], False, 0
+    aggregate = AGGREGATES[b"SUM"]
+    with_scores = False
+    at = 0
     while at < len(words):
         word = words[at].upper()
         if word == b"WEIGHTS" and has_weights and at + count < len(words):

@@ -50,7 +50,8 @@ def _parse_options(words: Sequence[bytes], may_store: bool) -> SortOptions:
         elif word == b"ALPHA":
             options = replace(options, is_alpha=True)
         elif word == b"LIMIT" and remaining >= 2:
-            offset, count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
+            offset = parse_integer(words[at + 1])
+            count = parse_integer(words[at + 2])
             options = replace(options, offset=max(offset, 0), count=count)
             at += 2
         elif word == b"BY" and remaining:

@@ -560,7 +560,9 @@ def _require_group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
 
 def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
     """Parse a group's options into the `ENTRIESREAD` count and the `MKSTREAM` flag."""
-    read, creates_stream, at = UNKNOWN, False, 0
+    read = UNKNOWN
+    creates_stream = False
+    at = 0
     while at < len(words):
         if words[at].upper() == b"MKSTREAM":
             creates_stream = True
@@ -673,7 +675,8 @@ def xpending(rows: Rows, args: Args) -> Reply:
     if not 3 <= len(words) <= 4:
         raise ErrorReply(SYNTAX)
     count = max(parse_integer(words[2]), 0)
-    first, last = parse_bound(words[0], True), parse_bound(words[1], False)
+    first = parse_bound(words[0], True)
+    last = parse_bound(words[1], False)
     stream, _ = _stream_and_group(rows, key, name)
     consumer, now = words[3] if len(words) == 4 else None, _now_ms(rows)
     found: list[Reply] = []
@@ -713,7 +716,9 @@ def xclaim(rows: Rows, args: Args) -> Reply:
             break
         del words[0]
     now = _now_ms(rows)
-    since, times, last = now, None, FIRST
+    since = now
+    times = None
+    last = FIRST
     options: set[bytes] = set()
     while words:
         word = words.popleft()

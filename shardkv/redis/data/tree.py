@@ -39,7 +39,8 @@ class Leaf:
     height: Final = 0
 
     def __init__(self, keys: Iterable[Key] = (), values: Iterable[Any] = ()) -> None:
-        self.keys, self.values = list(keys), list(values)
+        self.keys = list(keys)
+        self.values = list(values)
 
     def __len__(self) -> int:
         return len(self.values)
@@ -110,7 +111,8 @@ class Branch:
     """Children in key order. All of them have the height `height - 1`."""
 
     def __init__(self, height: int, children: list[Child]) -> None:
-        self.height, self.children = height, children
+        self.height = height
+        self.children = children
 
     def __len__(self) -> int:
         return sum([child.count for child in self.children])
@@ -298,7 +300,9 @@ class Tree:
 
     def release(self) -> None:
         """End a run, so that a cached tree holds only what is stored in its root."""
-        self.load, self.dropped, self.has_garbage = None, [], False
+        self.load = None
+        self.dropped = []
+        self.has_garbage = False
         for child in self.children:
             if child.number is not None:
                 child.node = None

@@ -92,7 +92,8 @@ def _open_heaviest(tree: Tree) -> None:
             if child.number is not None and child.node is not None:  # It may be listed twice.
                 nodes.append(child.node)
                 tree.drop_segment(child)
-        level, budget = [node for node in nodes if isinstance(node, Branch)], BRANCH_PENDING_BYTES
+        level = [node for node in nodes if isinstance(node, Branch)]
+        budget = BRANCH_PENDING_BYTES
 
 
 def _children_to_rewrite(branch: Branch, budget: int) -> Iterator[Child]:
@@ -145,7 +146,8 @@ class _Writer:
     """The second phase of a flush."""
 
     def __init__(self, store: Store, is_hashed: bool) -> None:
-        self._store, self._is_hashed = store, is_hashed
+        self._store = store
+        self._is_hashed = is_hashed
 
     def write_children(self, node: Node) -> None:
         """Replace the node's detached children with children in new segments."""

@@ -103,7 +103,8 @@ class Segment(Value):
 
     def __init__(self, data: bytes | None) -> None:
         super().__init__()
-        self.data, self.node = data, decode_segment(data)
+        self.data = data
+        self.node = decode_segment(data)
 
 
 def is_segmented(data: bytes | None) -> bool:

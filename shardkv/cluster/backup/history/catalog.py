@@ -101,7 +101,8 @@ def list_series(target: Target) -> list[Series]:
     """Return the series in the order of their names."""
     found = []
     for series in sorted(filter(SERIES_NAME.fullmatch, target.names())):
-        is_link, parsed = isinstance(target, LocalTarget) and target.is_link(series), {}
+        is_link = isinstance(target, LocalTarget) and target.is_link(series)
+        parsed = {}
         try:
             parsed = {name: SegmentName.parse(name) for name in target.names(series)}
         except (FileNotFoundError, NotADirectoryError):
@@ -187,13 +188,17 @@ def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
     """Describe each series up to any damage that shows without reading all files in full."""
     order = cmp_to_key(partial(_order, target))
     firsts = [(one.points or [Point(one, -1, one.started)])[0] for one in history]
-    summaries, deadlines, deletes = [], [], _DeleteFinder()
+    summaries = []
+    deadlines = []
+    deletes = _DeleteFinder()
     newest: dict[str | None, Point] = {}  # of each cluster
     times: dict[str | None, list[int]] = {}  # of each cluster and those restored from it
     # `order` is consistent only within a cluster, so take one at a time, ancestors first.
     pairs = zip(firsts, lineages := [one.lineage(target) for one in history], strict=True)
     for first, ids in sorted(pairs, key=lambda p: (len(p[1]), lineages.index(p[1]), order(p[0]))):
-        series, every, ancestors = first.series, 0.0, ids[1:]
+        series = first.series
+        every = 0.0
+        ancestors = ids[1:]
         keys = series.initial_keys(target)
         summary = Summary(series.name, series.cluster(target), [], [], [], [], "", keys)
         last = reached = newest.get(summary.cluster)
@@ -318,7 +323,9 @@ def intact_points(target: Target, series: Series) -> Iterator[Point]:
 
 def last_good_point(target: Target, history: Sequence[Series], bad: Point) -> Point | None:
     """Return the newest intact point that is not after `bad`, of its cluster or an ancestor."""
-    best, lineage, order = None, bad.series.lineage(target), partial(_order, target)
+    best = None
+    lineage = bad.series.lineage(target)
+    order = partial(_order, target)
     for series in reversed(history):
         is_better = any(not best or order(one, best) > 0 for one in series.points[-1:])
         if is_better and (not lineage or series.cluster(target) in lineage):
@@ -394,7 +401,8 @@ def _check_no_point_is_missing(point: Point, time: float) -> None:
     """Raise `BackupDamaged` if a segment is missing between this point and the next."""
     series = point.series
     for at in range(point.at + 1, len(series.segments) if point.time < time else 0):
-        name, expected = series.segments[at], series.segments[at - 1].number + 1
+        name = series.segments[at]
+        expected = series.segments[at - 1].number + 1
         if name.number != expected:
             problem = segments.out_of_sequence(series.name, expected, name)
             raise BackupDamaged(f"{problem}; the last point before it is {format_time(point.time)}")

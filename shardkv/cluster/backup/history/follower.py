@@ -58,7 +58,9 @@ class Follower:
     def __init__(self, env: Environment, every: float, keep_seconds: float | None = None) -> None:
         self.problem = ""
         self.final_point: int | None = None  # written after the stop, but possibly not yet checked
-        self._env, self._every, self._keep_seconds = env, every, keep_seconds
+        self._env = env
+        self._every = every
+        self._keep_seconds = keep_seconds
         self._loop = asyncio.get_running_loop()
         self._points = PointMaker(env.cluster)
         self._writers: list[SeriesWriter] = []
@@ -157,7 +159,8 @@ class Follower:
 
     async def step(self) -> None:
         """Copy new log entries, and make a point if one is due."""
-        is_due, failures = self._loop.time() >= self._next_point, self._failure_count
+        is_due = self._loop.time() >= self._next_point
+        failures = self._failure_count
         try:
             if is_due:
                 await self._make_point()
@@ -293,7 +296,9 @@ class Follower:
 
     async def _is_intact(self) -> bool:
         """Check the current series, and have it replaced if its points cannot be extracted."""
-        env, writer, written = self._env, self.current, dict(self.current.files)
+        env = self._env
+        writer = self.current
+        written = dict(self.current.files)
         try:
             async with self._checking:
                 if (old := self._unchecked) and old.name == writer.name and not writer.is_damaged:

@@ -63,7 +63,8 @@ def prune(
 
 def _window_start(own: Sequence[Series], now: float, keep_seconds: float) -> float:
     """Return the time of the newest point that is old enough without the longest pause after it."""
-    times, pause = [one.time for series in own for one in series.points if one.time <= now], 0.0
+    times = [one.time for series in own for one in series.points if one.time <= now]
+    pause = 0.0
     for later, time in pairwise([now, *sorted(times, reverse=True)]):
         pause = max(pause, later - time)
         if now - time - pause >= keep_seconds:

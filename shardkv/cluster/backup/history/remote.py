@@ -109,7 +109,9 @@ class _Upload:
     """A small file takes one request. A large one is uploaded in parts, and completed on commit."""
 
     def __init__(self, files: Any, large_uploads: Any, path: str) -> None:
-        self._files, self._large_uploads, self._path = files, large_uploads, path
+        self._files = files
+        self._large_uploads = large_uploads
+        self._path = path
         self._buffer = bytearray()
         self._stream: Any = None
 

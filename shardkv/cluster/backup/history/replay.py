@@ -39,7 +39,8 @@ class _Group:
     """One group's state in the scratch database."""
 
     def __init__(self, disk: Disk, start: SeriesPosition, nshards: int) -> None:
-        self.gid, self.uuid = GroupId(start.gid), start.uuid
+        self.gid = GroupId(start.gid)
+        self.uuid = start.uuid
         self.data = ReplicaData(disk, self.gid)
         # A later snapshot may have a lower index, for example after a recovery.
         self.data.bind_incarnation(self.data.incarnation + 1, Membership())
@@ -63,7 +64,9 @@ class _Group:
 
     def apply(self, entries: Sequence[Entry]) -> int:
         """Apply consecutive entries, and return the number of their commands."""
-        rows, apply, count = self.data.overlay(), self.machine.apply, 0
+        rows = self.data.overlay()
+        apply = self.machine.apply
+        count = 0
         for entry in entries:
             if entry.kind == EntryKind.COMMAND:
                 index, commands = entry.index, decode_entry(entry)
@@ -105,7 +108,10 @@ class Replay:
         self.groups: dict[int, _Group] = {}
         self.last_point: int | None = None
         self.commands = self.comparisons = 0
-        self._target, self._series, self._disk, self._known = target, series, disk, known
+        self._target = target
+        self._series = series
+        self._disk = disk
+        self._known = known
         self._ahead: int = getattr(target, "prefetch", 0)
         self._snapshots: dict[str, Snapshot] = {}
 
@@ -153,7 +159,8 @@ class Replay:
             ) from error
 
     async def _load(self, start: SeriesPosition, snapshot: Snapshot, nshards: int) -> None:
-        group, path = _Group(self._disk, start, nshards), f"{self._series.name}/{snapshot.file}"
+        group = _Group(self._disk, start, nshards)
+        path = f"{self._series.name}/{snapshot.file}"
         try:
             await group.load(
                 start, segments.read_snapshot(self._target, self._series.name, snapshot)
@@ -222,7 +229,8 @@ async def extract(
     async for segment in replay.run(point.at + 1):
         header = segment.header
     assert header is not None and header.point is not None, "the last segment has a point"
-    members, groups = {member.gid: member for member in header.point.groups}, {}
+    members = {member.gid: member for member in header.point.groups}
+    groups = {}
     for gid, rows in replay.settled(header).items():
         group, member = replay.groups[gid], members[gid]
         last = group.data.applied
@@ -253,7 +261,9 @@ async def verify(
     known: dict[SeriesPosition, tuple[str, list[Digest]]] = {}
     for series in reversed(history):
         async with scratch() as disk:
-            replay, points, damage = Replay(target, series, disk, known), 0, ""
+            replay = Replay(target, series, disk, known)
+            points = 0
+            damage = ""
             expected, keys = len(series.points), None
             try:
                 async with aclosing(replay.run(len(series.segments))) as reached:

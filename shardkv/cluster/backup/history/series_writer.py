@@ -146,7 +146,9 @@ class SeriesWriter:
         self.log_bytes = last.header.log_bytes if last else 0
         self.snapshot_bytes = last.header.snapshot_bytes if last else 0
         self._config = last.header.config if last else 0
-        self._env, self._nshards, self._every = env, nshards, every
+        self._env = env
+        self._nshards = nshards
+        self._every = every
         self._number, self._previous = (last.name.number, last.digest) if last else (0, "")
         self._logs = {
             GroupId(gid): _Log(bytes.fromhex(uuid), EntryId(Index(index), Term(term)), index, True)
@@ -221,7 +223,9 @@ class SeriesWriter:
     async def _copy_snapshot(self, source: SnapshotSource, name: str, log: _Log) -> Snapshot:
         offload, reader = self._env.call, RowReader(source.gid, source.last)
         file = await offload(partial(self._env.target.create, self.name, name))
-        digest, size, data = hashlib.sha256(), 0, files.HEADER
+        digest = hashlib.sha256()
+        size = 0
+        data = files.HEADER
         try:
             async with aclosing(self._env.cluster.chunks(source)) as chunks:
                 while not reader.complete:
@@ -273,7 +277,9 @@ class SeriesWriter:
         """
         replicas = survey.replicas(gid, log.uuid)
         goal = until or max((status.applied for _, status in replicas), default=0)
-        before, has_goal, is_compacted = log.fetched, bool(until), False
+        before = log.fetched
+        has_goal = bool(until)
+        is_compacted = False
         for to, _ in replicas:
             try:
                 while self._page_bytes < SEGMENT_BYTES and self._logs.get(gid) is log:
@@ -390,7 +396,10 @@ class SeriesWriter:
         )
         data, self._previous = segments.encode(header, self._pages)
         self._unwritten = (name, data, [(log, log.fetched.index) for log in self._logs.values()])
-        self._pages, self._starts, self._snapshots, self._deletes = [], [], [], {}
+        self._pages = []
+        self._starts = []
+        self._snapshots = []
+        self._deletes = {}
         self._page_bytes, self._is_first = 0, False
         await self._write_pending()
 

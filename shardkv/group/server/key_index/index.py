@@ -53,8 +53,12 @@ class KeyIndex:
         machine: StoreMachine,
         budget: KeyIndexBudget,
     ) -> None:
-        self._replica, self._rsm, self._machine, self._budget = replica, rsm, machine, budget
-        self._loop, self._loop_thread = asyncio.get_running_loop(), get_ident()
+        self._replica = replica
+        self._rsm = rsm
+        self._machine = machine
+        self._budget = budget
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = get_ident()
         self.pages = KeyPages(budget.limits.page_keys)
         self._prefixes: dict[bytes, None] = {}  # the data prefixes of the indexed shards, in order
         self._demand = Demand(budget.limits)
@@ -206,7 +210,9 @@ class KeyIndex:
         """Update the index with the rows of a batch that is being applied."""
         self._add_credit()
         prefixes = self._prefixes
-        pages, scan, size_before = self.pages, self._scan, self.pages.size
+        pages = self.pages
+        scan = self._scan
+        size_before = self.pages.size
         credit, may_change_shards = self._credit - len(writes), False
         changed = b""
         for row_key, value in writes:
@@ -250,7 +256,8 @@ class KeyIndex:
 
     def _review(self, hits_before: int, refusals_before: int) -> None:
         """Release the index if it is unused, or if other ranges need its memory much more."""
-        hits, refusals = self.hits - hits_before, self._budget.refusals - refusals_before
+        hits = self.hits - hits_before
+        refusals = self._budget.refusals - refusals_before
         # One miss per KiB costs about ten times as much as filling the memory again.
         is_displaced = refusals > max(hits * REFUSALS_PER_HIT_MAX, self._budget.size // KIB)
         if self._has_grown or (hits > 0 and not is_displaced):

@@ -145,7 +145,8 @@ class KeyPages:
 
     def _replace(self, first: int, stop: int, entries: list[tuple[bytes, bytes | None]]) -> None:
         """Replace consecutive pages or gaps with others, each given with its lower bound."""
-        bounds, pages = [bound for bound, _ in entries], [page for _, page in entries]
+        bounds = [bound for bound, _ in entries]
+        pages = [page for _, page in entries]
         self.size += _size(bounds, pages) - _size(self._bounds[first:stop], self._pages[first:stop])
         self._version += 1
         self._bounds[first:stop] = bounds

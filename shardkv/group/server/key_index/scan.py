@@ -36,8 +36,10 @@ class KeyScan:
         end: bytes,
         budget: KeyIndexBudget,
     ) -> None:
-        self.start, self.end = start, end
-        self._reader, self._budget = reader, budget
+        self.start = start
+        self.end = end
+        self._reader = reader
+        self._budget = budget
         self._cursors = dict.fromkeys(prefixes, start)
         self._buffers: dict[bytes, list[bytes]] = {prefix: [] for prefix in prefixes}
         shards = len(prefixes) or 1
