@@ -6,11 +6,11 @@ Files are read and written in a worker thread, so that they do not block the eve
 import asyncio
 import errno
 import os
-import re
 import warnings
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
@@ -23,6 +23,7 @@ from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.import_pacing import ImportPacer
 from shardkv.client.interchange import native
 from shardkv.client.interchange.omissions import Omission, is_plain, warnings_for
+from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag, as_keyword
 from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.interchange.rows import (
     ExportResult,
@@ -49,24 +50,6 @@ from shardkv.util.text import quoted, shown
 
 BATCH_ROWS: Final = 1_024
 BATCH_BYTES: Final = 8 * MIB
-_KEYWORDS: Final = {
-    "--header": "header=True",
-    "--no-header": "header=False",
-    "--quotes": "quotes=True",
-    "--no-quotes": "quotes=False",
-    "--skip-empty-keys": "skip_empty_keys=True",
-    "--skip-incomplete": "skip_incomplete=True",
-    "--if-absent": "if_absent=True",
-    "--no-keep-ttl": "keep_ttl=False",
-    "--format": "format=",
-    "--encoding": "encoding=",
-    "--separator": "separator=",
-    "--key-field": "key_field=",
-    "--value-field": "value_field=",
-    "--ttl-field": "ttl_field=",
-}
-"""The Python spelling of the command-line options that messages recommend."""
-_OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl?|utf-16-le|windows-1250))?")
 
 
 class BulkStore(ImportStore, Protocol):
@@ -170,11 +153,13 @@ async def prepare_import(
     if options.if_absent and isinstance(source, Source) and source.duplicates:
         raise MalformedFile(
             f"{source.duplicates} rows repeat the key of an earlier row, which is ambiguous with "
-            "--if-absent; remove them"
+            f"{options.spell('if_absent', True)}; remove them"
         )
     writer = RowImporter(store, prefix, source.survey, keeps_segments, if_absent=options.if_absent)
     await writer.prepare(
-        reads_store=isinstance(source, CheckedExport), skip_incomplete=options.skip_incomplete
+        reads_store=isinstance(source, CheckedExport),
+        skip_incomplete=options.skip_incomplete,
+        spell=options.spell,
     )
     if options.if_absent:
         rows = source if isinstance(source, Source) else source.records
@@ -264,18 +249,20 @@ async def export_rows(
     keep_ttl: bool,
     overwrite: bool = False,
     advance: Callable[[int, int], None] = lambda rows, size: None,
+    spell: OptionSyntax = as_flag,
     **read_options: Any,
 ) -> tuple[ExportResult, Counter[Omission]]:
     """Write the keys with a prefix to a stream, or to a file that appears only when it is complete.
 
     Args:
         advance: Called with the number of rows and bytes so far.
+        spell: Spells the options that errors recommend.
         read_options: The read options of `Clerk.list`.
 
     Returns:
         The result, and the number of other rows that were left out, by reason.
     """
-    writer = WRITERS[check_format(format)]()
+    writer = WRITERS[check_format(format)](spell)
     if not overwrite:
         _check_absent(place)
     selection = ExportFilter(store, keep_ttl=keep_ttl)
@@ -339,13 +326,9 @@ async def export_file(
             f"cannot tell the format from the name {quoted(place.name)}; use the extension .csv, "
             ".jsonl or .json, or pass format="
         )
-    try:
-        result, omitted = await export_rows(
-            store, prefix, place, format, keep_ttl=keep_ttl, overwrite=overwrite
-        )
-    except InvalidArgument as error:
-        error.args = (_with_keywords(str(error)),)
-        raise
+    result, omitted = await export_rows(
+        store, prefix, place, format, keep_ttl=keep_ttl, overwrite=overwrite, spell=as_keyword
+    )
     _warn(os.fspath(path), warnings_for(omitted))
     return result
 
@@ -355,6 +338,7 @@ async def import_file(
 ) -> ImportResult:
     """Implement `Clerk.import_file`."""
     name = os.fspath(path)
+    options = replace(options, spell=as_keyword)
     assumptions: list[str] = []
     with ExitStack() as stack:
         file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
@@ -364,7 +348,7 @@ async def import_file(
             )
             writer = await prepare_import(store, source, prefix, options)
         except MalformedFile as error:
-            error.args = (f"{shown(name)}: {_with_keywords(str(error))}; nothing was written",)
+            error.args = (f"{shown(name)}: {error}; nothing was written",)
             raise
         if isinstance(source, Source) and source.duplicates:
             assumptions.append(duplicates_warning(source))
@@ -392,8 +376,4 @@ def _validate(
 
 def _warn(name: str, messages: Iterable[str]) -> None:
     for message in messages:
-        warnings.warn(f"{shown(name)}: {_with_keywords(message)}", stacklevel=4)
-
-
-def _with_keywords(message: str) -> str:
-    return _OPTION.sub(lambda m: _KEYWORDS[m[1]] + (f'"{m[2]}"' if m[2] else ""), message)
+        warnings.warn(f"{shown(name)}: {message}", stacklevel=4)

@@ -30,6 +30,7 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import collection_home
 from shardkv.client.interchange.native import FilePart, add_prefix
 from shardkv.client.interchange.omissions import Omission, is_plain, omission_of
+from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.client.interchange.redis_segments import (
     CollectionSurvey,
     Head,
@@ -94,12 +95,15 @@ class RowImporter:
         self.omitted: Counter[Omission] = Counter()
         self.skipped_rows = 0
 
-    async def prepare(self, *, reads_store: bool, skip_incomplete: bool) -> None:
+    async def prepare(
+        self, *, reads_store: bool, skip_incomplete: bool, spell: OptionSyntax = as_flag
+    ) -> None:
         """Check that every collection can be restored. Nothing is written.
 
         Args:
             reads_store: Whether segments that the file lacks may come from the store.
             skip_incomplete: Whether to skip a collection with missing segments instead of raising.
+            spell: Spells the option that the error recommends.
 
         Raises:
             IncompleteCollection: A collection has missing segments.
@@ -117,7 +121,7 @@ class RowImporter:
                 pass  # A branch that was found may refer to further segments.
             if self._survey.missing(head):
                 if not skip_incomplete:
-                    raise IncompleteCollection(key, line)
+                    raise IncompleteCollection(key, line, spell)
                 continue
             needed = self._survey.needed(head)
             in_store = {number for number in needed if segment_key(head.home, number) in borrowed}

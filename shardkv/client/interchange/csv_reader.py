@@ -158,8 +158,10 @@ class CsvReader:
         if like_rows < 2:
             return
         reason = (
-            f"a quoted cell spans {len(lines)} lines that look like rows; pass --no-quotes if "
-            "quotes are ordinary characters in this file, or --quotes if it is one cell"
+            f"a quoted cell spans {len(lines)} lines that look like rows; pass "
+            f"{self._options.spell('quotes', False)} if "
+            "quotes are ordinary characters in this file, or "
+            f"{self._options.spell('quotes', True)} if it is one cell"
         )
         if separator == "\t":
             raise MalformedFile(reason, row.line)
@@ -198,7 +200,8 @@ class CsvReader:
             except csv.Error as error:
                 raise MalformedFile(
                     f"invalid quoting ({error}); close each quoted cell and double the quotes "
-                    "inside it, or pass --no-quotes if quotes are ordinary characters in this file",
+                    f"inside it, or pass {self._options.spell('quotes', False)} if quotes are "
+                    "ordinary characters in this file",
                     line,
                 ) from None
 
@@ -239,11 +242,12 @@ class CsvReader:
         if len(regular) != 1:
             names = format_names(shape.separator for shape in possible)
             raise MalformedFile(
-                f"the separator could be any of {names}; choose one with --separator"
+                f"the separator could be any of {names}; choose one with "
+                f"{self._options.spell('separator', '')}"
             )
         self._warn(
             f"the columns were split at {quoted(regular[0].separator)}; if that is wrong, import "
-            "the file again with --separator"
+            f"the file again with {self._options.spell('separator', '')}"
         )
         return regular[0]
 
@@ -259,7 +263,8 @@ class CsvReader:
             if len(first.cells) < 2:
                 raise UnknownFormat(
                     f"expected a key and a value, but {quoted(first.cells[0])} is a single column; "
-                    "remove any title, or name the separator with --separator",
+                    "remove any title, or name the separator with "
+                    f"{self._options.spell('separator', '')}",
                     first.line,
                 )
             has_header = header_line is not None or self._has_header(first)
@@ -282,12 +287,12 @@ class CsvReader:
         if not _LOOKS_LIKE_KEY.match(key) and not _LOOKS_LIKE_VALUE.match(value):
             raise MalformedFile(
                 f"cannot tell whether {format_names(first.cells)} is a header or data; "
-                "pass --header or --no-header",
+                f"pass {options.spell('header', True)} or {options.spell('header', False)}",
                 first.line,
             )
         self._warn(
             f"line {first.line} ({format_names(first.cells)}) was read as data, not as a header; "
-            "pass --header or --no-header to decide"
+            f"pass {options.spell('header', True)} or {options.spell('header', False)} to decide"
         )
         return False
 
@@ -343,7 +348,8 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     if key is None or (value is None and not is_whole):
         raise MalformedFile(
             f"cannot tell which of {format_names(cells)} are the key and the value; select them "
-            "with --key-field and --value-field ('*' stores the whole row as JSON)",
+            f"with {options.spell('key_field', '')} and {options.spell('value_field', '')} ('*' "
+            "stores the whole row as JSON)",
             first.line,
         )
     if is_whole and (not has_header or len(set(names)) < len(names)):
@@ -357,7 +363,7 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     escaped = names.index("escaped") if is_escaped else None
     unused = [cell for at, cell in enumerate(cells) if at not in (key, value, ttl, escaped)]
     if unused and options.value_field is None:
-        warn(f"these columns were ignored: {format_ignored(unused)}")
+        warn(f"these columns were ignored: {format_ignored(unused, options.spell)}")
     header = [cell.strip() for cell in cells] if has_header else None
     return _Columns(
         header, width if options.selects_fields else len(cells), key, value, ttl, escaped

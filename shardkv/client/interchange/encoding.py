@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import BinaryIO, Final, TextIO
 
+from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.client.interchange.rows import MalformedFile, UnknownFormat, Warn
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB
@@ -36,7 +37,9 @@ _NOT_WESTERN: Final = re.compile(
 _WORD: Final = re.compile(r"\w{0,20}[^\x00-\x7f]\w{0,20}")
 
 
-def detect_encoding(file: BinaryIO, chosen: str | None, warn: Warn) -> str:
+def detect_encoding(
+    file: BinaryIO, chosen: str | None, warn: Warn, spell: OptionSyntax = as_flag
+) -> str:
     """Return the codec with which the whole file decodes.
 
     Raises:
@@ -56,7 +59,8 @@ def detect_encoding(file: BinaryIO, chosen: str | None, warn: Warn) -> str:
             encoding = codec
     elif encoding == "utf-8" and b"\0" in head:
         raise UnknownFormat(
-            "it contains NUL bytes; if it is text, name its encoding, as in --encoding utf-16-le"
+            "it contains NUL bytes; if it is text, name its encoding, as in "
+            f"{spell('encoding', 'utf-16-le')}"
         )
     line = _first_invalid_line(file, encoding)
     if line is None:
@@ -69,12 +73,13 @@ def detect_encoding(file: BinaryIO, chosen: str | None, warn: Warn) -> str:
     if not _looks_western(file):
         raise MalformedFile(
             "the text is not UTF-8, and its encoding cannot be determined; save the file as UTF-8, "
-            "or name the encoding, as in --encoding windows-1250",
+            f"or name the encoding, as in {spell('encoding', 'windows-1250')}",
             line,
         )
     warn(
         f"the file is not UTF-8 and was read as Windows-1252, so line {line} contains "
-        f"{quoted(_first_non_ascii_word(file))}; if that is wrong, import it again with --encoding"
+        f"{quoted(_first_non_ascii_word(file))}; if that is wrong, import it again with "
+        f"{spell('encoding', '')}"
     )
     return "cp1252"
 

@@ -88,7 +88,8 @@ class JsonReader:
             elif self._options.selects_fields:
                 raise MalformedFile(
                     "fields can be selected only in JSON Lines or an array of records, but this "
-                    "file is a single object; remove the field options or pass --format jsonl"
+                    "file is a single object; remove the field options or pass "
+                    f"{self._options.spell('format', 'jsonl')}"
                 )
             else:
                 for line, name, value in scanner.members():
@@ -125,7 +126,7 @@ class JsonReader:
             used = {options.key_field, ttl_field, *_KEY_FIELDS, *_VALUE_FIELDS}
             if unused := [name for name in fields if name not in used]:
                 self._has_warned = True
-                ignored = format_ignored(unused)
+                ignored = format_ignored(unused, self._options.spell)
                 self._warn(f"these fields were ignored, first on line {line}: {ignored}")
         ttl = None
         if ttl_field is not None and ttl_field in fields:

@@ -2,10 +2,11 @@
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
+from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB, TTL_SECONDS_MAX, TTL_SECONDS_MIN
 from shardkv.util.text import quoted
@@ -41,11 +42,11 @@ class UnknownFormat(MalformedFile):
 class IncompleteCollection(MalformedFile):
     """The file has the head of a large Redis collection, but not all of its segments."""
 
-    def __init__(self, key: bytes, line: int | None) -> None:
+    def __init__(self, key: bytes, line: int | None, spell: OptionSyntax) -> None:
         super().__init__(
             f"{quoted(key)} is a large Redis collection whose contents are missing from the file, "
             "so importing it would destroy the key; export it again in the default format of "
-            "`shardkv export`, or import the other keys with --skip-incomplete",
+            f"`shardkv export`, or import the other keys with {spell('skip_incomplete', True)}",
             line,
         )
 
@@ -96,6 +97,8 @@ class ImportOptions:
     skip_empty_keys: bool = False
     skip_incomplete: bool = False
     if_absent: bool = False
+    spell: OptionSyntax = field(default=as_flag, compare=False)
+    """Spells the options that errors and warnings recommend."""
 
     @property
     def describes_table(self) -> bool:
@@ -129,10 +132,12 @@ def encode_utf8(text: str, line: int) -> bytes:
         ) from None
 
 
-def format_ignored(names: Sequence[str]) -> str:
+def format_ignored(names: Sequence[str], spell: OptionSyntax) -> str:
     """Format the names of unused fields for a warning."""
     has_ttl = any(name.strip().casefold() == "ttl" for name in names)
-    return format_names(names) + ("; to make the keys expire, pass --ttl-field" if has_ttl else "")
+    if has_ttl:
+        return f"{format_names(names)}; to make the keys expire, pass {spell('ttl_field', '')}"
+    return format_names(names)
 
 
 def format_names(names: Iterable[str]) -> str:

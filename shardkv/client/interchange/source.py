@@ -83,7 +83,10 @@ class Source:
         for line, key, value, ttl in self._records:
             if not key:
                 if not options.skip_empty_keys:
-                    reason = "the key is empty; to skip such rows, pass --skip-empty-keys"
+                    reason = (
+                        "the key is empty; to skip such rows, pass "
+                        f"{options.spell('skip_empty_keys', True)}"
+                    )
                     raise MalformedFile(reason, line)
                 self.empty_keys += 1
                 first_empty = first_empty or line
@@ -174,9 +177,9 @@ def _open_reader(
     ):
         raise UnknownFormat(
             f"the extension {quoted(suffix)} is unknown; if this is CSV, JSON Lines or JSON, pass "
-            "--format"
+            f"{options.spell('format', '')}"
         )
-    encoding = detect_encoding(file, options.encoding, warn)
+    encoding = detect_encoding(file, options.encoding, warn, options.spell)
     kind = kind or _detect_format(file, encoding, suffix, options)
     if kind != "csv":
         if is_table:
@@ -196,7 +199,9 @@ def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOp
     if named == "jsonl":  # An export of no keys is empty.
         return named
     if not first:  # This is more often a failed pipeline than an empty data set.
-        raise UnknownFormat("it is empty; if it is an export of no keys, pass --format jsonl")
+        raise UnknownFormat(
+            f"it is empty; if it is an export of no keys, pass {options.spell('format', 'jsonl')}"
+        )
     if named == "csv" or (named is None and (first not in "[{" or options.describes_table)):
         return "csv"
     found = inspect_first_object(file, encoding)
@@ -206,6 +211,7 @@ def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOp
     if found.is_record and not options.selects_fields:
         raise MalformedFile(
             "the object could be one record with a key and a value, or map each of its names to a "
-            "value; pass --format jsonl for one record, or --format json for one key per name"
+            f"value; pass {options.spell('format', 'jsonl')} for one record, or "
+            f"{options.spell('format', 'json')} for one key per name"
         )
     return "json"

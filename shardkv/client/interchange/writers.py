@@ -9,6 +9,7 @@ from json.encoder import encode_basestring_ascii as quote
 from typing import Final
 
 from shardkv.client.interchange import csv_escapes
+from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.errors import InvalidArgument
 from shardkv.util.text import quoted, text_fields
 from shardkv.util.text_files import BOM
@@ -19,6 +20,9 @@ _QUOTE, _COMMA = b'",'  # Searching bytes for an integer is ten times as fast as
 
 class Writer(ABC):
     """The encoder of one export. The file is `begin()`, each `row()` and `end()`, concatenated."""
+
+    def __init__(self, spell: OptionSyntax = as_flag) -> None:
+        self._spell = spell
 
     def begin(self) -> bytes:
         return b""
@@ -53,7 +57,8 @@ class JsonLinesWriter(Writer):
 class JsonObjectWriter(Writer):
     """One object that maps keys to strings. It has no place for TTLs or binary data."""
 
-    def __init__(self) -> None:
+    def __init__(self, spell: OptionSyntax = as_flag) -> None:
+        super().__init__(spell)
         self._comma = ""
 
     def begin(self) -> bytes:
@@ -63,7 +68,7 @@ class JsonObjectWriter(Writer):
         if ttl is not None:
             raise InvalidArgument(
                 f"key {quoted(key)} has a TTL, which a JSON object cannot hold; use the jsonl or "
-                "csv format, or skip such keys with --no-keep-ttl"
+                f"csv format, or skip such keys with {self._spell('keep_ttl', False)}"
             )
         try:
             member = f"{self._comma}\n  {quote(key.decode())}: {quote(value.decode())}"

@@ -161,6 +161,15 @@ def test_quotes_may_be_literal_and_empty_keys_skipped(kv: shardkv.Store, tmp_pat
     assert {row.key: row.value for row in kv.list(values=True)} == {b"a": b'"1', b"b": b'3"'}
 
 
+def test_advice_names_keywords_and_leaves_quoted_data_alone(
+    kv: shardkv.Store, tmp_path: Path
+) -> None:
+    (tmp_path / "in.csv").write_text("key,value,--format,ttl\na,1,2,3\n")
+
+    with pytest.warns(UserWarning, match="ignored: .--format., .*pass ttl_field=$"):
+        kv.import_file(tmp_path / "in.csv")
+
+
 def test_an_export_of_no_keys_can_be_imported(kv: shardkv.Store, tmp_path: Path) -> None:
     for name in ("out.csv", "out.jsonl", "out.json"):
         kv.export_file(tmp_path / name)
