@@ -46,8 +46,9 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "uvloop": ("shardkv/process/event_loop.py",),
     "socket": (
         "labrpc/grpc/*",
-        "labrpc/listener.py",
-        "labrpc/pending_connections.py",
+        "labrpc/admission/adoption.py",
+        "labrpc/admission/listener.py",
+        "labrpc/admission/pending_connections.py",
         "labrpc/system/accepting.py",
         "labrpc/system/sockets.py",
         "labrpc/system/syn_filter.py",
@@ -85,8 +86,9 @@ NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
 NOT_SIMULATED: Final = (
     "raft/disk/*",
     "labrpc/clock.py",
-    "labrpc/listener.py",
-    "labrpc/pending_connections.py",
+    "labrpc/admission/adoption.py",
+    "labrpc/admission/listener.py",
+    "labrpc/admission/pending_connections.py",
     "labrpc/system/*",
     "labrpc/grpc/*",
     "shardkv/aio.py",

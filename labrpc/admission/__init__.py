@@ -10,6 +10,8 @@ still be reordered and rejected cheaply:
 - `pacing.py` limits the bytes written while storage is behind with compaction.
 - `control.py` owns the queues of one process and reports their state.
 - `loop_lag.py` tells a busy event loop from one that waits for a disk or the network.
+- `listener.py` admits new connections. It orders them with `pending_connections.py` and detects
+  floods with `flood.py`. `adoption.py` gives the admitted ones a transport.
 
 `labrpc/calls.py` carries a request's priority and deadline from its caller.
 """

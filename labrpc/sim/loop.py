@@ -244,7 +244,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         except BaseException as error:
             self._report_callback_error(handle, error)
         finally:
-            spent, self._spent, self._is_on_cpu = self._spent, 0.0, False
+            spent = self._spent
+            self._spent = 0.0
+            self._is_on_cpu = False
         return spent
 
     def _call_after(self, seconds: float, callback: Callable[[], None], context: Context) -> None:

@@ -71,7 +71,9 @@ class SortedRows:
 
     def put(self, batch: Sequence[Write]) -> None:
         if self._shared:
-            self._rows, self._keys, self._shared = dict(self._rows), list(self._keys), False
+            self._rows = dict(self._rows)
+            self._keys = list(self._keys)
+            self._shared = False
         rows = self._rows
         keys = self._keys
         size = self.size

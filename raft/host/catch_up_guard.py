@@ -137,7 +137,9 @@ class CatchUpGuard:
 
     async def _deliver_after_flush(self, replica: Replica, state: _CatchUp) -> None:
         await self._flush()
-        waiting, state.waiting, self._unflushed = state.waiting, [], 0
+        waiting = state.waiting
+        state.waiting = []
+        self._unflushed = 0
         for message, sender in waiting:
             if self._admit_to_disk(replica, message, sender):
                 replica.receive(message, sender)

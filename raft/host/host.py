@@ -586,7 +586,9 @@ class Host:
         self._timer = self._loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
-        due_at, self._timer, self._timer_at = self._timer_at, None, NEVER
+        due_at = self._timer_at
+        self._timer = None
+        self._timer_at = NEVER
         if self._closed:
             return
         now = max(self._loop.time(), due_at)  # timers can fire early by the clock's resolution

@@ -100,7 +100,9 @@ class SnapshotReceiver:
     def claim(self) -> StagedSnapshot:
         """Return the fully staged snapshot and pass its ownership to the caller."""
         assert self._staging is not None and self.staged is not None
-        staging, self._staging, self.staged = self._staging, None, None
+        staging = self._staging
+        self._staging = None
+        self.staged = None
         return staging
 
     def abort_if_obsolete(self, applied: Index) -> None:

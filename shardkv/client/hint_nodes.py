@@ -236,13 +236,17 @@ class HintNodes:
         if not answers:
             self._deselect_node()
         elif not self._select_node(answers):
-            self._current, self._status, self._responded_at = None, NO_HINT_NODE, self._loop.time()
+            self._current = None
+            self._status = NO_HINT_NODE
+            self._responded_at = self._loop.time()
 
     def _select_node(self, answers: Mapping[Address, HintQueueStatus]) -> bool:
         """Select the first node that accepts hinted writes. Return False if there is none."""
         for node, status in answers.items():
             if status.prefixes:
-                self._current, self._status, self._responded_at = node, status, self._loop.time()
+                self._current = node
+                self._status = status
+                self._responded_at = self._loop.time()
                 return True
         return False
 

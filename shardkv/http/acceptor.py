@@ -12,9 +12,11 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from labrpc.admission.adoption import SocketAdopter
 from labrpc.admission.limit import COST_MIN
+from labrpc.admission.listener import HANDSHAKES_QUEUED_MAX
+from labrpc.admission.pending_connections import URGENT
 from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
-from labrpc.pending_connections import URGENT
 from shardkv.http.admission import HttpAdmission, class_of_path
 from shardkv.http.connection import HttpConnection, encode_problem
 from shardkv.http.message import Application
@@ -27,8 +29,6 @@ CONNECTIONS_PER_TURN: Final = 4
 """Outside a flood, the most connections to take in one iteration of the event loop."""
 GROWTH_PER_TURN: Final = 4
 """During a flood, how many connections a node with spare capacity adds at a time."""
-HANDSHAKES_QUEUED_MAX: Final = 4
-"""Further TLS connections stay with the listener, which can still reorder them."""
 PAUSE_SECONDS: Final = 0.15
 """The time between two additional connections of a flooded port whose requests are slow."""
 WASTE_SECONDS: Final = 1.0
@@ -40,7 +40,7 @@ timeout causes another handshake.
 
 
 class Acceptor:
-    """Implements `labrpc.listener.ConnectionHandler`. `HttpServer` describes the arguments."""
+    """Implements the listener's `ConnectionHandler`. `HttpServer` describes the arguments."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Acceptor:
         if tls is not None:
             self._tls = TlsPort(self._new_connection, tls, handshakes_max=state.connections_max)
         self._allowed_at = float("-inf")
-        self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
+        self._plaintext = SocketAdopter(self._new_connection, log)
         self._rejection = self._rejection_date = b""
 
     def classify(self, head: bytes) -> int:
@@ -109,7 +109,7 @@ class Acceptor:
         if self._tls is not None:
             self._tls.adopt(connection, self._new_connection)
         else:
-            self._adopting[connection] = self._loop.create_task(self._adopt(connection, waited))
+            self._plaintext.adopt(connection, waited)
 
     def rejection(self, head: bytes) -> bytes:
         if self._tls is not None:
@@ -130,14 +130,4 @@ class Acceptor:
         """End the TLS handshakes, and wait until the other sockets have become connections."""
         if self._tls is not None:
             self._tls.close()
-        await asyncio.gather(*self._adopting.values())
-
-    async def _adopt(self, connection: socket.socket, waited: float) -> None:
-        new_connection = partial(self._new_connection, waited)
-        try:
-            await self._loop.connect_accepted_socket(new_connection, connection)
-        except OSError as error:
-            log.debug("cannot serve an HTTP connection: %s", error)
-            connection.close()
-        finally:
-            del self._adopting[connection]
+        await self._plaintext.wait()

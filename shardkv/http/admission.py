@@ -14,9 +14,9 @@ from typing import Final
 from zlib import crc32
 
 from labrpc.admission.limit import TARGET_SECONDS
+from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import AdmissionQueue, Ticket
 from labrpc.calls import BULK, NORMAL, UNKNOWN_CALLER, Caller
-from labrpc.pending_connections import CLASSES
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.http.limits import HALF_CLOSE_SECONDS, TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
 from shardkv.http.message import ClientGone, Request

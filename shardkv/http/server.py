@@ -5,7 +5,7 @@ import ssl
 from collections.abc import Callable, Collection
 from typing import Final
 
-from labrpc.listener import Listener
+from labrpc.admission.listener import Listener
 from labrpc.system.resources import open_file_limit
 from shardkv.http.acceptor import Acceptor
 from shardkv.http.admission import HttpAdmission

@@ -4,16 +4,17 @@ During a flood, the gateway takes only as many connections as keep it busy. Thei
 succeed in time, so their clients keep them open, and no work is spent on replacing them.
 """
 
-import asyncio
 import logging
 import socket
 import ssl
 from functools import partial
 from typing import Final
 
+from labrpc.admission.adoption import SocketAdopter
+from labrpc.admission.listener import HANDSHAKES_QUEUED_MAX
 from labrpc.admission.loop_lag import LoopLag
+from labrpc.admission.pending_connections import URGENT
 from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
-from labrpc.pending_connections import URGENT
 from shardkv.redis.admission import class_of_key
 from shardkv.redis.connection import Connection
 from shardkv.redis.gateway import CONNECTIONS_MAX, Gateway
@@ -22,8 +23,6 @@ log = logging.getLogger("shardkv.redis")
 
 CONNECTIONS_PER_TURN: Final = 4
 """The most connections a gateway with spare capacity takes in one iteration of its event loop."""
-HANDSHAKES_QUEUED_MAX: Final = 4
-"""Further TLS connections stay with the listener, which can still reorder them."""
 HANDSHAKE_GAP_SECONDS: Final = 0.2
 """The pause between handshakes while a flooded gateway lacks the CPU time to finish them."""
 URGENT_COMMANDS: Final = frozenset({b"PING", b"INFO"})
@@ -33,7 +32,7 @@ _MULTI: Final = b"*1\r\n$5\r\nMULTI\r\n"
 
 
 class Acceptor:
-    """Implements `labrpc.listener.ConnectionHandler`."""
+    """Implements `labrpc.admission.listener.ConnectionHandler`."""
 
     def __init__(self, gateway: Gateway, tls: ssl.SSLContext | None) -> None:
         self._gateway = gateway
@@ -42,7 +41,7 @@ class Acceptor:
         self._tls: TlsPort | None = None
         if tls is not None:
             self._tls = TlsPort(self._new_connection, tls, handshakes_max=CONNECTIONS_MAX)
-        self._adopting: dict[socket.socket, asyncio.Task[None]] = {}
+        self._plaintext = SocketAdopter(self._new_connection, log)
         self._lag = LoopLag()
         self._next_handshake_at = 0.0
 
@@ -77,7 +76,7 @@ class Acceptor:
             self._next_handshake_at = self._admission.loop.time() + HANDSHAKE_GAP_SECONDS
             self._tls.adopt(connection, self._new_connection)
         else:
-            self._adopting[connection] = asyncio.create_task(self._adopt(connection, waited))
+            self._plaintext.adopt(connection, waited)
 
     def rejection(self, head: bytes) -> bytes:
         return REJECTION if self._tls is None else b""
@@ -93,14 +92,4 @@ class Acceptor:
         """End the TLS handshakes, and wait until the other sockets have become connections."""
         if self._tls is not None:
             self._tls.close()
-        await asyncio.gather(*self._adopting.values())
-
-    async def _adopt(self, connection: socket.socket, waited: float) -> None:
-        new_connection = partial(self._new_connection, waited)
-        try:
-            await asyncio.get_running_loop().connect_accepted_socket(new_connection, connection)
-        except OSError as error:
-            log.debug("cannot serve a connection: %s", error)
-            connection.close()
-        finally:
-            del self._adopting[connection]
+        await self._plaintext.wait()

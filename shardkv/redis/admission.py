@@ -25,9 +25,9 @@ from zlib import crc32
 
 from labrpc.admission.control import AdmissionControl
 from labrpc.admission.limit import COST_MIN, HARMFUL_SECONDS
+from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
 from labrpc.calls import CONTROL, UNKNOWN_CALLER, Caller
-from labrpc.pending_connections import CLASSES
 from shardkv.errors import Overloaded
 from shardkv.limits import BYTES_PER_COST
 from shardkv.redis.commands.blocking import can_block
@@ -187,7 +187,9 @@ class Turns:
 
     def end(self, last: PendingReply | None, commands: int = 1) -> None:
         """Stop starting commands. The turn runs until `last`, if it has started any, is ready."""
-        queue, ticket, self._ticket = self._queue, self._ticket, None
+        queue = self._queue
+        ticket = self._ticket
+        self._ticket = None
         if ticket is None:
             return
         if last is None:

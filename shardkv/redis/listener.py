@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Final
 
+from labrpc.admission.listener import Listener
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.grpc.addresses import listen_when_free
-from labrpc.listener import Listener
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Unavailable

@@ -8,10 +8,16 @@ from struct import pack
 
 import pytest
 
-from labrpc import listener
-from labrpc.flood import FIRST_SHARE, FLOOD_DROPS, FLOOD_SECONDS, ROUND_SECONDS, FloodState
-from labrpc.listener import ACCEPT_RETRY_SECONDS, POLL_SECONDS, WAIT_SECONDS_MAX, Listener
-from labrpc.pending_connections import URGENT
+from labrpc.admission import listener
+from labrpc.admission.flood import (
+    FIRST_SHARE,
+    FLOOD_DROPS,
+    FLOOD_SECONDS,
+    ROUND_SECONDS,
+    FloodState,
+)
+from labrpc.admission.listener import ACCEPT_RETRY_SECONDS, POLL_SECONDS, WAIT_SECONDS_MAX, Listener
+from labrpc.admission.pending_connections import URGENT
 from labrpc.system.syn_filter import ADDRESSES_MAX, filter_syns
 from tests.support.platforms import needs_linux
 from tests.support.steady_loop import SteadyLoop

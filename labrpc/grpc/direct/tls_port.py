@@ -18,8 +18,8 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
+from labrpc.admission.listener import listen
 from labrpc.limits import HANDSHAKE_SECONDS
-from labrpc.listener import listen
 from labrpc.system.accepting import has_peer_left, peek
 
 HANDSHAKE_GAP_TURNS: Final = 3

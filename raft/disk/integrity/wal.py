@@ -85,7 +85,9 @@ class WalContents:
             return [Damage(self._path, MISSING, needs_flush=True)]
         if newest != self._path:
             self._disk.live_tables()  # waits for the mutex under which LevelDB opens the file
-            self._path, self._writer, self._verified = newest, None, VerifiedPrefix()
+            self._path = newest
+            self._writer = None
+            self._verified = VerifiedPrefix()
         try:
             found = check_access(newest) or self._inspect_file(thorough)
         except (OSError, ValueError):  # After a rotation, the descriptor may be any other file's.

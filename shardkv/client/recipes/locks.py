@@ -191,7 +191,9 @@ class Lock:
             LockLost: The lock had been lost. Not raised if the block `is_failing` with another
                 exception.
         """
-        held, self._held, self._busy = self._held, None, False
+        held = self._held
+        self._held = None
+        self._busy = False
         block, self._block = self._block, None
         if block is not None:
             block.leave()

@@ -99,7 +99,9 @@ class LeaderExpiryState:
 
     async def scan(self) -> None:
         """Expire idle sessions, and advance shard ages so that idempotency records expire."""
-        before, self._idle_since, self._scanned_at = self._idle_since, {}, self._loop.time()
+        before = self._idle_since
+        self._idle_since = {}
+        self._scanned_at = self._loop.time()
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)

@@ -131,7 +131,9 @@ class TtlTable:
     def advance_clock(self, rows: Rows, time: int, wall: int = 0) -> None:
         """Advance the shard's clock to the leader's proposed time. It never goes back."""
         if time > self.time or not self.has_clock:
-            self.has_clock, self.time, self.wall = True, max(time, self.time), wall
+            self.has_clock = True
+            self.time = max(time, self.time)
+            self.wall = wall
             rows.put(self._prefix + CLOCK_KEY, _CLOCK_ROW.pack(_FORMAT, self.time, wall))
 
     # Operations on one key

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 
 from labrpc.admission.limit import COST_MAX
+from labrpc.admission.pending_connections import URGENT
 from labrpc.calls import UNKNOWN_CALLER
-from labrpc.pending_connections import URGENT
 from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
 from shardkv.group.server.request_metrics import RequestMetrics

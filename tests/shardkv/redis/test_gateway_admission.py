@@ -6,8 +6,8 @@ from contextlib import contextmanager
 import pytest
 
 from labrpc.admission.limit import COST_MAX
+from labrpc.admission.pending_connections import URGENT
 from labrpc.calls import UNKNOWN_CALLER
-from labrpc.pending_connections import URGENT
 from shardkv.errors import Overloaded
 from shardkv.redis.acceptor import Acceptor
 from shardkv.redis.outages import OUTAGE_SECONDS, Deadline, Disconnect

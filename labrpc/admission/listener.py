@@ -26,8 +26,8 @@ from itertools import islice
 from math import inf
 from typing import Final, Protocol
 
-from labrpc.flood import FloodState
-from labrpc.pending_connections import PendingConnection, PendingConnections, Queue
+from labrpc.admission.flood import FloodState
+from labrpc.admission.pending_connections import PendingConnection, PendingConnections, Queue
 from labrpc.system.accepting import accept, has_peer_left, send_farewell, to_socket
 from labrpc.system.syn_filter import filter_syns
 
@@ -50,6 +50,8 @@ BATCH: Final = 16
 OVERRUN_BACKLOG: Final = 256
 """A short listen queue keeps its connections fresh even if the SYN filter misses the flood."""
 ACCEPT_RETRY_SECONDS: Final = 1.0
+HANDSHAKES_QUEUED_MAX: Final = 4
+"""A server leaves further TLS connections with the listener, which can still reorder them."""
 
 
 class ConnectionHandler(Protocol):
